@@ -30,8 +30,8 @@ mod etcd {
         }
         // In etcd's JSON, the fields have the same names as in the `.proto` files.
         json.preserve_proto_field_names().ignore_unknown_fields();
-        json.build(&PACKAGES).expect("the output folder is writable");
+        json.build(&PACKAGES).expect("the output directory is writable");
         let mut messages = prost_build::Config::new();
-        messages.bytes(["."]).compile_fds(files).expect("the output folder is writable");
+        messages.bytes(["."]).compile_fds(files).expect("the output directory is writable");
     }
 }

@@ -8,7 +8,7 @@ use clap::Command;
 use clap_complete::Shell;
 
 /// Writes one man page for the program and one for each subcommand, and the completions for bash,
-/// zsh and fish. `dir` must be an existing folder.
+/// zsh and fish. `dir` must be an existing directory.
 ///
 /// # Errors
 /// A file cannot be written.

@@ -51,7 +51,7 @@ const NOT_PERMITTED: i32 = 7;
 
 pub(crate) struct Cluster {
     processes: Processes,
-    /// The folder with `kvd` and `kvctl`.
+    /// The directory with `kvd` and `kvctl`.
     programs: PathBuf,
     /// `None` for a plaintext cluster without authentication.
     production: Option<Production>,
@@ -203,7 +203,7 @@ impl Cluster {
     }
 
     pub(crate) fn start(&mut self, node: usize) -> Result<()> {
-        fs::create_dir_all(self.directory(node)).context("cannot create the folder of a node")?;
+        fs::create_dir_all(self.directory(node)).context("cannot create the directory of a node")?;
         self.shared.starts[node].fetch_add(1, SeqCst);
         let mut command = self.command(node);
         let process = &mut self.processes.nodes[node];
@@ -518,13 +518,13 @@ fn plan(kvd: &Path, dir: &Path, network: &str) -> Processes {
     processes
 }
 
-/// Returns the folder with `kvd` and `kvctl`: that of the program in the variable `KVD`, or else the folder in whose
+/// Returns the directory with `kvd` and `kvctl`: that of the program in the variable `KVD`, or else the directory in whose
 /// subfolder cargo has built this program.
 pub(crate) fn programs() -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     let kvd = std::env::var_os("KVD").map(PathBuf::from);
     let directory =
-        kvd.as_deref().map_or(own.ancestors().nth(2), Path::parent).context("kvd is in no folder")?;
+        kvd.as_deref().map_or(own.ancestors().nth(2), Path::parent).context("kvd is in no directory")?;
     let is_built = directory.join("kvd").exists() && directory.join("kvctl").exists();
     ensure!(
         is_built,

@@ -107,7 +107,7 @@ struct Args {
     /// Number of native clients that read and write
     #[arg(long, value_name = "COUNT", default_value_t = 15)]
     callers: usize,
-    /// Folder for the report, and for the data and logs of the nodes. The next run replaces all
+    /// Directory for the report, and for the data and logs of the nodes. The next run replaces all
     /// these files
     #[arg(long, default_value = "target/chaos")]
     dir: PathBuf,

@@ -83,7 +83,7 @@ impl Pipe {
         // The read ends with an error when the pipe is empty.
         _ = self.ends.read_to_end(&mut bytes);
         bytes.retain(|byte| *byte != FILLER);
-        self.log.write_all(&bytes).expect("the folder of the run has space for the logs");
+        self.log.write_all(&bytes).expect("the directory of the run has space for the logs");
     }
 }
 

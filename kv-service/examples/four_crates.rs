@@ -63,7 +63,7 @@ async fn serve(dir: &Path) -> Result<()> {
     let ((sinks, events), log_dir) = (node::channels(), dir.join("log"));
     let log_options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
     if raft_log::identify(&log_dir, StdFs)?.is_none() {
-        // A new folder gets a new id, because the node does not know the votes of an earlier folder.
+        // A new directory gets a new id, because the node does not know the votes of an earlier directory.
         let id = NodeId::new(rand::random_range(1..u64::MAX)).expect("not zero");
         raft_log::create(&log_dir, StdFs, &log_options, id)?;
     }

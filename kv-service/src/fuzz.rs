@@ -1,6 +1,6 @@
 //! The targets of `cargo xtask fuzz`. Each is a constant of [`Target`], in a module `fuzz` beside its private parser.
 //!
-//! No input causes a DNS query, a connection, or a write outside the temporary folder.
+//! No input causes a DNS query, a connection, or a write outside the temporary directory.
 
 /// The checks of one parser.
 pub struct Target {

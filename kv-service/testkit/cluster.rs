@@ -14,7 +14,7 @@ use super::waiting::eventually;
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     dir: PathBuf,
-    /// A folder that the cluster removes after its nodes have ended.
+    /// A directory that the cluster removes after its nodes have ended.
     pub(crate) temporary: Option<TempDir>,
 }
 
@@ -32,7 +32,7 @@ impl Cluster {
         Self { nodes: nodes.collect(), dir: dir.to_owned(), temporary: None }
     }
 
-    /// Returns the folder that contains the nodes' folders and logs.
+    /// Returns the directory that contains the nodes' directories and logs.
     pub(crate) fn scratch(&self) -> &Path {
         &self.dir
     }

@@ -27,7 +27,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Prepares a sole member, with its data folder and its log in `directory`.
+    /// Prepares a sole member, with its data directory and its log in `directory`.
     pub(crate) fn new(program: &Command, directory: &Path, name: String, client: &str, peer: &str) -> Self {
         Self {
             program: copy(program),

@@ -18,7 +18,7 @@ pub enum StartError {
     /// last entry or start after that entry.
     #[error(
         "start: the newest snapshot ends at entry {snapshot}, the log holds {base} (exclusive) to {last} and has \
-         {} there (expected the snapshot's last entry inside the log; are both from the same folder and moment?)",
+         {} there (expected the snapshot's last entry inside the log; are both from the same directory and moment?)",
         term_text(*.found)
     )]
     SnapshotNotInLog {
@@ -51,7 +51,7 @@ pub enum StartError {
     #[error(
         "start: the entry at index {index} is damaged, or its snapshot is lost. According to the readable part of the log, this node is the only voter, \
          so no other node can send the entry again (if voters were added later, replace this node by a new one; if not, put back this \
-         folder as it was when the node stopped, or create a new cluster from an export)"
+         directory as it was when the node stopped, or create a new cluster from an export)"
     )]
     DamagedAlone {
         /// The first entry that is damaged or missing.

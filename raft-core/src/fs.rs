@@ -3,11 +3,11 @@
 //! crates work on either file system.
 //!
 //! The rules for durability are those of Linux. Written bytes are durable after [`File::sync_data`]. The
-//! creation, renaming or removal of a file is durable after [`Fs::sync_dir`] of its folder. These two methods
+//! creation, renaming or removal of a file is durable after [`Fs::sync_dir`] of its directory. These two methods
 //! are `#[track_caller]`, so that a test can identify one call site and skip all its syncs. If a simulated
 //! crash then causes a failure, the test has shown that the skipped sync is necessary.
 //!
-//! The module also has the helpers that both crates use for folders, little-endian numbers and checksums.
+//! The module also has the helpers that both crates use for directories, little-endian numbers and checksums.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -22,7 +22,7 @@ pub use fields::{WrongChecksum, bytes_at, check_checksum, put_checksum, put_u32,
 #[cfg(feature = "fs")]
 pub use std_fs::{StdFs, StdLock};
 
-/// The name of the file that a store [locks](Fs::lock) in its folder.
+/// The name of the file that a store [locks](Fs::lock) in its directory.
 pub const LOCK_FILE: &str = "lock";
 
 /// A file system.
@@ -40,13 +40,13 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// A lock on a file. The lock is released when this value is dropped.
     type Lock: Send + Sync + 'static;
 
-    /// Creates a folder and its parents. Does nothing if the folder exists.
+    /// Creates a directory and its parents. Does nothing if the directory exists.
     ///
     /// # Errors
     /// An error of the operating system.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
 
-    /// Returns the names in a folder, in any order. Omits names that are not UTF-8, because raft-log and
+    /// Returns the names in a directory, in any order. Omits names that are not UTF-8, because raft-log and
     /// raft-snapshot create no such names.
     ///
     /// # Errors
@@ -87,7 +87,7 @@ pub trait Fs: Clone + Send + Sync + 'static {
         Ok(u64::MAX)
     }
 
-    /// Makes the creation, renaming and removal of files in a folder durable.
+    /// Makes the creation, renaming and removal of files in a directory durable.
     ///
     /// # Errors
     /// An error of the operating system. See the contract of this trait.
@@ -115,7 +115,7 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Returns the folder that contains `path`, or `None` for the root folder.
+/// Returns the directory that contains `path`, or `None` for the root directory.
 #[must_use]
 pub fn folder_above(path: &Path) -> Option<&Path> {
     let above = path.parent()?;

@@ -118,7 +118,7 @@ pub enum RecoveryError {
 /// describe the contents of the node's stores. `new_cluster` must be random.
 ///
 /// If several members have survived, choose the one with the latest [`last`](Report::last) entry. The other
-/// survivors must start with empty data folders.
+/// survivors must start with empty data directories.
 ///
 /// # Errors
 /// [`RecoveryError`]: this node cannot continue alone.

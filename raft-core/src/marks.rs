@@ -92,7 +92,7 @@ mod counters {
         VoteBelowFloorRefused: "a node refuses its vote because the candidate may lack entries that the node has lost",
         TailRepaired: "a node has received the last entries of its log again",
         SnapshotLost: "a follower reports that it has lost the snapshot before its log",
-        FolderLost: "a node loses its data folder",
+        FolderLost: "a node loses its data directory",
         NodeGreeted: "a new node learns the id of its cluster",
         // Members.
         JointAppended: "a joint configuration is appended",

@@ -4,9 +4,9 @@ use std::fmt;
 use std::num::NonZeroU64;
 use std::str::FromStr;
 
-/// The permanent id of a member: 64 random bits, which are never all zero. A new data folder gets a new id.
+/// The permanent id of a member: 64 random bits, which are never all zero. A new data directory gets a new id.
 ///
-/// A node that has lost its data folder no longer knows how it has voted. Such a node gets a new id, so the
+/// A node that has lost its data directory no longer knows how it has voted. Such a node gets a new id, so the
 /// old id cannot vote twice in one term. The text form of a node id has 16 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -61,7 +61,7 @@ impl FromStr for NodeId {
 
 /// The id of a cluster: a hash of the cluster's first configuration. A cluster that was recovered from a
 /// [lone survivor](crate::lone_survivor) after the loss of its majority has a random id instead. Nodes refuse
-/// messages and data folders of other clusters. The text form of a cluster id has 32 hex digits.
+/// messages and data directories of other clusters. The text form of a cluster id has 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ClusterId(pub u128);

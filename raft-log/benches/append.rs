@@ -2,7 +2,7 @@
 //! disk, a loop overwrites a file of zeros, with one write and one fdatasync at a time. Each write has as
 //! many pages as a batch of the log. The measurements of the log and of the disk alternate within one run.
 //!
-//! `cargo bench -p raft-log [-- FOLDER]`: FOLDER is on the disk to measure. The default is the folder for
+//! `cargo bench -p raft-log [-- FOLDER]`: FOLDER is on the disk to measure. The default is the directory for
 //! temporary files.
 
 use std::fs::File;
@@ -57,7 +57,7 @@ impl Blocks {
     }
 }
 
-/// A log in its own folder, with its events.
+/// A log in its own directory, with its events.
 struct Bench {
     log: SegmentedLog<StdFs>,
     events: Receiver<LogEvent>,
@@ -65,13 +65,13 @@ struct Bench {
 }
 
 fn new_log(directory: &Path) -> Bench {
-    let dir = tempfile::tempdir_in(directory).expect("a folder to write to");
+    let dir = tempfile::tempdir_in(directory).expect("a directory to write to");
     let (path, options) =
         (dir.path().join("log"), LogOptions { segment_bytes: SEGMENT, ..LogOptions::default() });
     let (sender, events) = channel();
     // Ignore send errors: they only mean that the benchmark has dropped the receiver.
     let sink: Sink<LogEvent> = Arc::new(move |event| drop(sender.send(event)));
-    create(&path, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a fresh folder");
+    create(&path, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a fresh directory");
     let (log, _) = open(&path, StdFs, &options, EntryId::ZERO, sink).expect("just created");
     Bench { log, events, dir }
 }
@@ -98,7 +98,7 @@ impl Arm {
 
 /// Measures the maximum write rate of the disk, without the log.
 fn floor(directory: &Path, bytes: usize) -> Arm {
-    let dir = tempfile::tempdir_in(directory).expect("a folder to write to");
+    let dir = tempfile::tempdir_in(directory).expect("a directory to write to");
     let file = File::create_new(dir.path().join("floor")).expect("a fresh file");
     for at in (0..SEGMENT).step_by(1 << 20) {
         file.write_all_at(&vec![0; 1 << 20], at).expect("room on the disk");

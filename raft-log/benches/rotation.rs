@@ -2,7 +2,7 @@
 //! a segment.
 //!
 //! `cargo bench -p raft-log --bench rotation [-- FOLDER]`: measures the disk that holds FOLDER. The default
-//! is the folder for temporary files. Needs 768 MiB of free space.
+//! is the directory for temporary files. Needs 768 MiB of free space.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ const ROUNDS: usize = 3;
 
 /// Appends `count` entries one at a time, and returns the duration of each append.
 fn appends(directory: &PathBuf, entry_bytes: usize, count: u64) -> Vec<Duration> {
-    let dir = tempfile::tempdir_in(directory).expect("a folder to write to");
+    let dir = tempfile::tempdir_in(directory).expect("a directory to write to");
     let (path, options) = (dir.path().join("log"), LogOptions::default());
     let (sender, events) = channel();
     // Ignore send errors: they only mean that the benchmark has dropped the receiver.
     let sink: Sink<LogEvent> = Arc::new(move |event| drop(sender.send(event)));
-    create(&path, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a fresh folder");
+    create(&path, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a fresh directory");
     let (log, _) = open(&path, StdFs, &options, EntryId::ZERO, sink).expect("just created");
     let mut log = LogThread::spawn(log).expect("a thread");
     let payload = vec![0x5A; entry_bytes];

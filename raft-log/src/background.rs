@@ -68,7 +68,7 @@ struct Shared<F: Fs> {
     /// A thread holds this lock while it creates or removes files, so only one thread does so at a time.
     files: Mutex<Files<F>>,
     lacks: Mutex<Lacks>,
-    /// Keeps the folder locked while this struct exists, because the background thread may still change
+    /// Keeps the directory locked while this struct exists, because the background thread may still change
     /// files.
     _lock: Arc<F::Lock>,
 }
@@ -171,7 +171,7 @@ impl<F: Fs> Background<F> {
         }))
     }
 
-    /// The reference is weak, so that the reserve does not keep the folder locked after the log is closed.
+    /// The reference is weak, so that the reserve does not keep the directory locked after the log is closed.
     fn new_reserve(shared: Weak<Shared<F>>, stats: Arc<LogStats>) -> Reserve {
         Reserve::new(stats, move || {
             if let Some(shared) = shared.upgrade() {

@@ -1,4 +1,4 @@
-//! The folder of a log: its file names, its lock, and file operations whose errors name the path.
+//! The directory of a log: its file names, its lock, and file operations whose errors name the path.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ const SPARE: &str = "spare";
 /// Opening the log removes all files with this suffix.
 const UNFINISHED_SUFFIX: &str = ".tmp";
 
-/// The folder of one log in a file system.
+/// The directory of one log in a file system.
 #[derive(Clone)]
 pub(crate) struct Directory<F> {
     pub(crate) fs: F,
@@ -50,7 +50,7 @@ impl<F: Fs> Created<F> {
     }
 }
 
-/// The files in the folder.
+/// The files in the directory.
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     pub(crate) metadata: bool,
@@ -76,7 +76,7 @@ impl<F: Fs> Directory<F> {
         self.path.join(format!("{sequence:016x}{SEGMENT_SUFFIX}"))
     }
 
-    /// Lists the files of the log and ignores all others. Returns `None` if the folder does not exist.
+    /// Lists the files of the log and ignores all others. Returns `None` if the directory does not exist.
     pub(crate) fn list(&self) -> Result<Option<Listing>, IoFailure> {
         let names = match self.fs.read_dir(&self.path) {
             Ok(names) => names,
@@ -149,13 +149,13 @@ impl<F: Fs> Directory<F> {
         self.fs.remove_file(path).map_err(IoFailure::on(Action::Remove, path))
     }
 
-    /// Makes the file names in the folder durable.
+    /// Makes the file names in the directory durable.
     #[track_caller]
     pub(crate) fn sync(&self) -> Result<(), IoFailure> {
         self.fs.sync_dir(&self.path).map_err(IoFailure::on(Action::Sync, &self.path))
     }
 
-    /// Makes the name of the folder itself durable.
+    /// Makes the name of the directory itself durable.
     #[track_caller]
     pub(crate) fn sync_parent(&self) -> Result<(), IoFailure> {
         let Some(parent) = folder_above(&self.path) else { return Ok(()) };

@@ -13,21 +13,21 @@ use crate::page::PageFault;
 
 /// The advice that error messages give when log files are lost or damaged.
 ///
-/// Restoring an older copy of the folder is unsafe. A node that has lost its vote may vote twice in one term.
+/// Restoring an older copy of the directory is unsafe. A node that has lost its vote may vote twice in one term.
 /// If a node has lost acknowledged entries, the cluster may lose committed entries.
-pub(crate) const ADVICE: &str = "restore this folder exactly as it last was, never an older copy: an older copy lacks votes and \
-    acknowledged entries. If that is impossible, replace this node by a new one with an empty folder and a new id, \
+pub(crate) const ADVICE: &str = "restore this directory exactly as it last was, never an older copy: an older copy lacks votes and \
+    acknowledged entries. If that is impossible, replace this node by a new one with an empty directory and a new id, \
     through a membership change";
 
 /// An operation of the operating system that the log uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Action {
-    /// Create a folder.
+    /// Create a directory.
     CreateFolder,
-    /// List the files in a folder.
+    /// List the files in a directory.
     List,
-    /// Lock the log's folder.
+    /// Lock the log's directory.
     Lock,
     /// Create a file.
     Create,
@@ -37,7 +37,7 @@ pub enum Action {
     Read,
     /// Write to a file.
     Write,
-    /// Make a file or a folder durable.
+    /// Make a file or a directory durable.
     Sync,
     /// Drop a file from the page cache.
     DropCache,
@@ -52,8 +52,8 @@ pub enum Action {
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::CreateFolder => "create the folder",
-            Self::List => "list the folder",
+            Self::CreateFolder => "create the directory",
+            Self::List => "list the directory",
             Self::Lock => "lock",
             Self::Create => "create",
             Self::Open => "open",
@@ -74,7 +74,7 @@ impl fmt::Display for Action {
 pub struct IoFailure {
     /// The operation that failed.
     pub action: Action,
-    /// The file or folder.
+    /// The file or directory.
     pub path: PathBuf,
     /// The error of the operating system.
     pub source: io::Error,
@@ -103,7 +103,7 @@ pub struct Damage {
 
 /// Why a log cannot be opened or created.
 ///
-/// On an error, the folder is unchanged, except that it may have a new, empty lock file. The exceptions are
+/// On an error, the directory is unchanged, except that it may have a new, empty lock file. The exceptions are
 /// [`Io`](Self::Io) and [`NoRoom`](Self::NoRoom), which can also occur after `open` has begun to repair the
 /// files. After either error, fix the cause and open the log again.
 #[derive(Debug, thiserror::Error)]
@@ -112,43 +112,43 @@ pub enum OpenError {
     /// The operating system reported an error. Fix its cause.
     #[error(transparent)]
     Io(#[from] IoFailure),
-    /// The folder has no log. Create one, or correct the path.
+    /// The directory has no log. Create one, or correct the path.
     #[error(
-        "{}: found no log (expected a folder with a file \"meta\"); correct the path, or create a log here",
+        "{}: found no log (expected a directory with a file \"meta\"); correct the path, or create a log here",
         dir.display()
     )]
     NotInitialised {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
     /// The disk has no space for a segment. Creating a log always needs a new segment. `open` needs one only
     /// if it must restart the log after a snapshot and the last segment is full.
     #[error("{}: found no room for a segment (expected {needed} bytes); free some space, then try again", dir.display())]
     NoRoom {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
         /// Length of the segment.
         needed: u64,
     },
-    /// The folder already has a log. Open that log instead of creating one.
-    #[error("{}: found a log (expected none); open it, or choose another folder", dir.display())]
+    /// The directory already has a log. Open that log instead of creating one.
+    #[error("{}: found a log (expected none); open it, or choose another directory", dir.display())]
     AlreadyInitialised {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
     /// The log is already open, in this process or another. Close it first.
     #[error("{}: the log is already open in a process (expected none); stop that process first", dir.display())]
     InUse {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
-    /// The folder has segments but no metadata, so term and vote are lost.
+    /// The directory has segments but no metadata, so term and vote are lost.
     #[error(
         "{}: found {segments} segment files but no file \"meta\", so term and vote are lost; {ADVICE}",
         dir.display()
     )]
     MetadataMissing {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
         /// Number of segment files in it.
         segments: usize,
@@ -170,7 +170,7 @@ pub enum OpenError {
         /// What is wrong with the second copy.
         second: PageFault,
     },
-    /// The file has valid metadata of two nodes: files of two folders were mixed.
+    /// The file has valid metadata of two nodes: files of two directories were mixed.
     #[error("{}: found metadata of node {first} and of node {second} (expected one node); {ADVICE}", path.display())]
     MetadataMixed {
         /// The metadata file.
@@ -211,20 +211,20 @@ pub enum OpenError {
         /// What was found and what was expected.
         fault: PageFault,
     },
-    /// The folder contains a segment of another node.
+    /// The directory contains a segment of another node.
     #[error("{}: found a segment of node {found:016x} (expected node {expected}); {ADVICE}", path.display())]
     Foreign {
         /// The segment file.
         path: PathBuf,
         /// The node that the segment belongs to.
         found: u64,
-        /// The node that the folder belongs to.
+        /// The node that the directory belongs to.
         expected: NodeId,
     },
-    /// The folder has metadata but no segment. A log always has at least one segment.
+    /// The directory has metadata but no segment. A log always has at least one segment.
     #[error("{}: found no segment file (expected at least one), so the log is lost; {ADVICE}", dir.display())]
     NoSegment {
-        /// The folder.
+        /// The directory.
         dir: PathBuf,
     },
     /// A segment file is missing between two others, or after the last one.
@@ -280,7 +280,7 @@ pub enum OpenError {
         dir.display()
     )]
     EntriesLost {
-        /// The folder of the log.
+        /// The directory of the log.
         dir: PathBuf,
         /// Last entry of the newest intact snapshot.
         floor: EntryId,

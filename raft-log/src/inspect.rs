@@ -144,7 +144,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
                 node_id = Some(segment.owner);
                 segments.push(Arc::new(segment));
             }
-            // The process that uses the log has removed this segment since the folder was listed.
+            // The process that uses the log has removed this segment since the directory was listed.
             Err(OpenError::Io(failure)) if failure.source.kind() == ErrorKind::NotFound => {}
             Err(refusal) => refusals.push(refusal),
         }

@@ -1,7 +1,7 @@
 //! Read-only memory maps of segment files, and the release of free memory. This file contains all `unsafe` code of the workspace.
 //!
 //! Invariant (immutable prefix): the durable bytes at the start of a segment never change. Other processes do
-//! not change them either, because this process holds the lock of the folder.
+//! not change them either, because this process holds the lock of the directory.
 //! [`Segment`](crate::segment::Segment) is the only caller of [`Map::view`] and the only writer of the file.
 //! `Segment` asserts that views cover only durable bytes, and that writes never touch durable bytes. The file
 //! of a removed segment is used again only if no view of it is left.

@@ -94,7 +94,7 @@ pub(crate) struct Metadata<F: Fs> {
 }
 
 impl<F: Fs> Metadata<F> {
-    /// Creates the file of a new node. The folder counts as initialised once this file has its final name.
+    /// Creates the file of a new node. The directory counts as initialised once this file has its final name.
     pub(crate) fn create(directory: &Directory<F>, node_id: NodeId) -> Result<(), IoFailure> {
         let slot = |number: usize| {
             let generation = number as u64 % 2;

@@ -3,8 +3,8 @@
 //! Invariant (refusal changes nothing): opening reads and checks everything before it writes. If a check
 //! fails, the files are unchanged.
 //!
-//! Invariant (never without a segment): a folder is initialised once its metadata file has its final name.
-//! The first segment is durable before the metadata file gets this name. So if a folder has metadata but no
+//! Invariant (never without a segment): a directory is initialised once its metadata file has its final name.
+//! The first segment is durable before the metadata file gets this name. So if a directory has metadata but no
 //! segment, a segment file was lost.
 
 use std::path::{Path, PathBuf};
@@ -31,15 +31,15 @@ use crate::stats::LogStats;
 use crate::tail::{End, Tail};
 use crate::writer::{Group, Writer};
 
-/// Creates a folder with an empty log for a new node. `node_id` must be new: no other folder may ever have
+/// Creates a directory with an empty log for a new node. `node_id` must be new: no other directory may ever have
 /// had this id.
 ///
 /// Creates `dir` if it does not exist. The parent of `dir` must already be synced to disk. After a crash
 /// during creation, call this again.
 ///
 /// # Errors
-/// * [`OpenError::AlreadyInitialised`]: the folder has a log.
-/// * [`OpenError::MetadataMissing`]: the folder has segments of a log, but no metadata.
+/// * [`OpenError::AlreadyInitialised`]: the directory has a log.
+/// * [`OpenError::MetadataMissing`]: the directory has segments of a log, but no metadata.
 /// * [`OpenError::NoRoom`]: the disk is full.
 /// * [`OpenError::Io`]: the operating system reported another error.
 pub fn create<F: Fs>(dir: &Path, fs: F, options: &LogOptions, node_id: NodeId) -> Result<(), OpenError> {
@@ -110,7 +110,7 @@ pub fn open<F: Fs>(
     sink: Sink<LogEvent>,
 ) -> Result<(SegmentedLog<F>, Opened), OpenError> {
     let directory = Directory::new(fs, dir);
-    // Check that the folder has a log before the lock file is created, so that a folder without a log stays
+    // Check that the directory has a log before the lock file is created, so that a directory without a log stays
     // unchanged.
     let not_initialised = || OpenError::NotInitialised { dir: dir.to_owned() };
     let listing = directory.list()?.ok_or_else(not_initialised)?;
@@ -234,7 +234,7 @@ impl<F: Fs> Changes<'_, F> {
 
     /// Removes unfinished files. If the last segment was never used, turns it back into the spare file (the
     /// preallocated file for the next segment). The log cannot keep that segment as it is: if an earlier sync
-    /// of the folder failed, the segment's name may not be durable.
+    /// of the directory failed, the segment's name may not be durable.
     fn remove_leftovers(&self, recovery: &Recovery<F>) -> Result<(), IoFailure> {
         if let Some(unused) = &recovery.unused {
             let unused = self.directory.open_or_create(unused.path.clone())?;

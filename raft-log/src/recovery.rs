@@ -112,7 +112,7 @@ struct Stop {
     fault: BatchFault,
 }
 
-/// Opens the segments of a folder. They must be contiguous and belong to this node. Only the last two
+/// Opens the segments of a directory. They must be contiguous and belong to this node. Only the last two
 /// segments can contain bytes that were never synced. So recovery first syncs these two, and then reads them
 /// from the disk instead of the page cache.
 pub(crate) fn open_segments<F: Fs>(

@@ -10,7 +10,7 @@ use crate::batch::BatchFault;
 /// The state of a log after opening.
 #[derive(Clone, Debug)]
 pub struct Opened {
-    /// The node for which this folder was created.
+    /// The node for which this directory was created.
     pub node_id: NodeId,
     /// The state from which the Raft node starts.
     pub recovered: Recovered,

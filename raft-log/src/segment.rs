@@ -116,7 +116,7 @@ impl<F: Fs> Segment<F> {
         Place { node_id: self.owner, segment: self.sequence, offset, salt: self.salt }
     }
 
-    /// Opens a segment of this folder and checks its header. Does not change its contents. If `node_id` is
+    /// Opens a segment of this directory and checks its header. Does not change its contents. If `node_id` is
     /// given, fails if another node created the segment.
     ///
     /// If `settle` is true, this function first syncs the file and then reads from the disk instead of the

@@ -7,7 +7,7 @@
 //! Invariant (sealed): the last batch of a full segment is its *seal*, an empty batch with the flag `sealed`.
 //! The log writes the seal only after the next segment's file and all earlier batches of this segment are
 //! durable. So invalid bytes before a seal are always corruption, never an incomplete write. If the last
-//! segment in the folder has a seal, a later segment existed and was lost. Only the last segment can end in
+//! segment in the directory has a seal, a later segment existed and was lost. Only the last segment can end in
 //! an incomplete write (a torn tail).
 
 use std::sync::Arc;

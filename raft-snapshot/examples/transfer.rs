@@ -1,4 +1,4 @@
-//! Uses raft-snapshot alone: writes a snapshot, reopens and verifies it, and sends it in chunks to a second folder.
+//! Uses raft-snapshot alone: writes a snapshot, reopens and verifies it, and sends it in chunks to a second directory.
 //! Run it with `cargo run -p raft-snapshot --example transfer`
 
 use std::error::Error;

@@ -1,9 +1,9 @@
-//! The folder of a store: its lock, its file names, and file operations whose errors name the path.
+//! The directory of a store: its lock, its file names, and file operations whose errors name the path.
 //!
-//! The store, its worker and every `ChunkSink` keep a reference to the folder. So the folder stays locked
+//! The store, its worker and every `ChunkSink` keep a reference to the directory. So the directory stays locked
 //! until all of them are dropped.
 //!
-//! Invariant (failed-sync): after a failed sync of the folder, the store never syncs the folder again. A
+//! Invariant (failed-sync): after a failed sync of the directory, the store never syncs the directory again. A
 //! later success would not prove that the file names are durable. After such a failure, the node stops,
 //! because the store cannot publish a snapshot without a sync.
 
@@ -17,7 +17,7 @@ use raft_core::storage::StoreError;
 use crate::error::{FsError, OpenError, SyncFailedBefore};
 use crate::name::Name;
 
-/// A locked folder.
+/// A locked directory.
 pub(crate) struct Directory<F: Fs> {
     fs: F,
     path: PathBuf,
@@ -26,14 +26,14 @@ pub(crate) struct Directory<F: Fs> {
 }
 
 impl<F: Fs> Directory<F> {
-    /// Locks the folder, and creates it if it does not exist. Also syncs the folder and its parent folder.
+    /// Locks the directory, and creates it if it does not exist. Also syncs the directory and its parent directory.
     ///
     /// The syncs are needed because an earlier process that was killed may have created or renamed files
-    /// without syncing the folder.
+    /// without syncing the directory.
     pub(crate) fn open(fs: F, path: &Path) -> Result<Self, OpenError> {
-        fs.create_dir_all(path).map_err(failed("create the folder", path))?;
+        fs.create_dir_all(path).map_err(failed("create the directory", path))?;
         if let Some(above) = folder_above(path) {
-            fs.sync_dir(above).map_err(failed("sync the folder", above))?;
+            fs.sync_dir(above).map_err(failed("sync the directory", above))?;
         }
         let lock_path = path.join(LOCK_FILE);
         let lock = match fs.lock(&lock_path) {
@@ -47,14 +47,14 @@ impl<F: Fs> Directory<F> {
         Ok(directory)
     }
 
-    /// The path of a file in the folder.
+    /// The path of a file in the directory.
     pub(crate) fn path_of(&self, name: Name) -> PathBuf {
         self.path.join(name.to_string())
     }
 
-    /// The names of the snapshot files in the folder, in any order. Ignores other files.
+    /// The names of the snapshot files in the directory, in any order. Ignores other files.
     pub(crate) fn names(&self) -> Result<Vec<Name>, FsError> {
-        let names = self.fs.read_dir(&self.path).map_err(failed("list the folder", &self.path))?;
+        let names = self.fs.read_dir(&self.path).map_err(failed("list the directory", &self.path))?;
         Ok(names.iter().filter_map(|name| name.parse().ok()).collect())
     }
 
@@ -97,13 +97,13 @@ impl<F: Fs> Directory<F> {
 
     /// The free space for new files in bytes.
     pub(crate) fn available(&self) -> Result<u64, FsError> {
-        self.fs.available(&self.path).map_err(failed("measure the free space of the folder", &self.path))
+        self.fs.available(&self.path).map_err(failed("measure the free space of the directory", &self.path))
     }
 
-    /// Makes the file names in the folder durable.
+    /// Makes the file names in the directory durable.
     #[track_caller]
     pub(crate) fn sync(&self) -> Result<(), FsError> {
-        let describe = |error| failed("sync the folder", &self.path)(error);
+        let describe = |error| failed("sync the directory", &self.path)(error);
         if self.sync_error.get().is_some() {
             return Err(describe(io::Error::other(SyncFailedBefore)));
         }

@@ -36,17 +36,17 @@ pub struct OptionsError {
 pub struct FsError {
     /// The operation that failed.
     pub doing: &'static str,
-    /// The file or folder that the operation needed.
+    /// The file or directory that the operation needed.
     pub path: PathBuf,
     /// The error of the operating system.
     pub source: io::Error,
 }
 
-/// An earlier sync of the folder failed. After that, even a successful sync does not prove that file names
+/// An earlier sync of the directory failed. After that, even a successful sync does not prove that file names
 /// are durable. See the contract of [`Fs`](raft_core::fs::Fs).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
-    "an earlier sync of the folder failed, so its file names may not be durable; repair the disk and restart the node"
+    "an earlier sync of the directory failed, so its file names may not be durable; repair the disk and restart the node"
 )]
 pub struct SyncFailedBefore;
 
@@ -55,16 +55,16 @@ pub struct SyncFailedBefore;
 #[error("the store is closing")]
 pub(crate) struct Closing;
 
-/// Why a folder of snapshots cannot be opened. The failed call has changed nothing, except that it may have
-/// created the folder and a lock file.
+/// Why a directory of snapshots cannot be opened. The failed call has changed nothing, except that it may have
+/// created the directory and a lock file.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum OpenError {
     /// An option is out of range. Correct it.
     #[error(transparent)]
     Options(#[from] OptionsError),
-    /// Another process uses the folder. Stop that process, or choose another folder.
-    #[error("{}: another process holds this lock (expected none); stop it, or choose another folder", path.display())]
+    /// Another process uses the directory. Stop that process, or choose another directory.
+    #[error("{}: another process holds this lock (expected none); stop it, or choose another directory", path.display())]
     Locked {
         /// The lock file.
         path: PathBuf,
@@ -74,8 +74,8 @@ pub enum OpenError {
     Fs(#[from] FsError),
     /// The newest snapshot cannot be read from the disk, or a newer version of this program wrote it. The
     /// snapshot may be intact, so the store does not fall back to an older one. Repair the disk, or start the
-    /// newer program. To use the older snapshot, move the file of the newest snapshot out of the folder.
-    #[error("{0}; to use an older snapshot instead, move this file out of the folder")]
+    /// newer program. To use the older snapshot, move the file of the newest snapshot out of the directory.
+    #[error("{0}; to use an older snapshot instead, move this file out of the directory")]
     File(#[source] FileError),
 }
 

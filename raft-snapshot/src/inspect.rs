@@ -1,5 +1,5 @@
-//! Reads the snapshots in a folder without opening the store. An inspection works even if some snapshots are
-//! damaged, or if another process uses the folder. An inspection changes nothing and takes no lock.
+//! Reads the snapshots in a directory without opening the store. An inspection works even if some snapshots are
+//! damaged, or if another process uses the directory. An inspection changes nothing and takes no lock.
 
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -24,15 +24,15 @@ pub struct Inspected {
     pub contents: Result<(SnapshotInfo, Box<dyn Read + Send>), FileError>,
 }
 
-/// Reads and verifies all published snapshots in `dir`, oldest first. Returns an empty list if the folder
+/// Reads and verifies all published snapshots in `dir`, oldest first. Returns an empty list if the directory
 /// does not exist.
 ///
 /// # Errors
-/// The folder or a file cannot be opened.
+/// The directory or a file cannot be opened.
 pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspected>, FsError> {
     let names = match fs.read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        names => names.map_err(failed("list the folder", dir))?,
+        names => names.map_err(failed("list the directory", dir))?,
     };
     let published = |name: &String| match name.parse() {
         Ok(Name::Snapshot(last)) => Some(last),
@@ -44,7 +44,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
     for last in published {
         let path = dir.join(Name::Snapshot(last).to_string());
         let file = match fs.open(&path, false) {
-            // The process that uses the folder has replaced this snapshot by a newer one.
+            // The process that uses the directory has replaced this snapshot by a newer one.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             file => file.map_err(failed("open the file", &path))?,
         };

@@ -1,4 +1,4 @@
-//! Reads the newest snapshot of a folder that is not open yet, so that a node can load it during the verification.
+//! Reads the newest snapshot of a directory that is not open yet, so that a node can load it during the verification.
 
 use std::io::{self, Read};
 use std::ops::Range;

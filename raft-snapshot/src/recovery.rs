@@ -1,11 +1,11 @@
-//! Opens a folder in two steps. The first step finds and verifies the newest snapshot. The second step
+//! Opens a directory in two steps. The first step finds and verifies the newest snapshot. The second step
 //! renames damaged files and removes partial files that no transfer can resume.
 //!
-//! The first step syncs the newest snapshot and the folder, then reads and verifies the whole file. If the
+//! The first step syncs the newest snapshot and the directory, then reads and verifies the whole file. If the
 //! snapshot is damaged, the store tries the next older one, and stops at the first intact snapshot.
 //!
 //! Invariant (look, then repair): the first step changes nothing. The caller starts the second step only
-//! after it has opened its other storage, such as the log. So if opening fails, the folder is unchanged. If
+//! after it has opened its other storage, such as the log. So if opening fails, the directory is unchanged. If
 //! the process crashes while opening the store, the next attempt finds the same snapshots.
 
 use std::fmt;
@@ -26,10 +26,10 @@ use crate::store::SnapshotFiles;
 
 /// What to do when a snapshot is damaged.
 const ADVICE: &str = "an older snapshot and the log, or another node, can replace a damaged snapshot. \
-    Never replace the whole folder by an older copy, which lacks votes and acknowledged entries";
+    Never replace the whole directory by an older copy, which lacks votes and acknowledged entries";
 
 impl<F: Fs> SnapshotFiles<F> {
-    /// Opens the snapshots in `dir`. Creates the folder if it does not exist. The parent of `dir` should
+    /// Opens the snapshots in `dir`. Creates the directory if it does not exist. The parent of `dir` should
     /// already be synced to disk. The store reports the result of each job to `events`.
     ///
     /// Opening reads and verifies the whole newest snapshot. If this snapshot is damaged, the store renames
@@ -48,7 +48,7 @@ impl<F: Fs> SnapshotFiles<F> {
     }
 
     /// Examines the snapshots in `dir` like [`open`](Self::open), but changes none of them. This function
-    /// creates only the folder and its lock file. Call [`Findings::repair`] after you have opened your other
+    /// creates only the directory and its lock file. Call [`Findings::repair`] after you have opened your other
     /// storage, such as the log.
     ///
     /// # Errors
@@ -71,7 +71,7 @@ pub struct OpenReport {
     /// Partial files that the store removed, because no transfer can resume them.
     pub removed: Vec<PathBuf>,
     /// Files that could not be renamed or removed. The store still works. Check the permissions of the
-    /// folder.
+    /// directory.
     pub refused: Vec<FsError>,
 }
 
@@ -106,8 +106,8 @@ impl fmt::Display for Damaged {
     }
 }
 
-/// The result of [`SnapshotFiles::look`](crate::SnapshotFiles::look). The folder stays locked and unchanged
-/// until [`repair`](Self::repair) is called. Dropping the findings unlocks the folder.
+/// The result of [`SnapshotFiles::look`](crate::SnapshotFiles::look). The directory stays locked and unchanged
+/// until [`repair`](Self::repair) is called. Dropping the findings unlocks the directory.
 pub struct Findings<F: Fs> {
     directory: Directory<F>,
     options: Options,
@@ -120,7 +120,7 @@ pub struct Findings<F: Fs> {
 }
 
 impl<F: Fs> Findings<F> {
-    /// Examines `dir`. Creates the folder if it does not exist.
+    /// Examines `dir`. Creates the directory if it does not exist.
     pub(crate) fn of(dir: &Path, fs: F, options: Options) -> Result<Self, OpenError> {
         options.check()?;
         let directory = Directory::open(fs, dir)?;
@@ -211,7 +211,7 @@ fn examine<F: Fs>(
 }
 
 impl OpenReport {
-    /// Renames damaged snapshots. This method does not sync the folder, so a crash may undo the renames. That
+    /// Renames damaged snapshots. This method does not sync the directory, so a crash may undo the renames. That
     /// is harmless: the store detects the damage again when it is next opened.
     fn set_aside<F: Fs>(&mut self, directory: &Directory<F>, damaged: Vec<Damaged>) {
         for mut found in damaged {

@@ -24,7 +24,7 @@ use crate::worker::{Job, Worker};
 /// keep a view of the state machine in memory.
 pub(crate) const MAX_WAITING: usize = 16;
 
-/// The snapshot files in one folder. The documentation of the crate describes the files and the guarantees.
+/// The snapshot files in one directory. The documentation of the crate describes the files and the guarantees.
 pub struct SnapshotFiles<F: Fs> {
     pub(crate) shared: Arc<Shared<F>>,
     pub(crate) worker: Worker<F>,

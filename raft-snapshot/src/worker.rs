@@ -3,7 +3,7 @@
 //! A publication has these steps, in this order:
 //! 1. Write the partial file and sync it.
 //! 2. Read the file back from the disk and verify all of it. Then run the check of the view, if it has one.
-//! 3. Give the file its final name and sync the folder. From now on, the snapshot survives a restart.
+//! 3. Give the file its final name and sync the directory. From now on, the snapshot survives a restart.
 //! 4. Make the file the newest snapshot of the store, and send the `Created` or `Published` event.
 //! 5. Remove all snapshots except the newest two. The removal is not synced. If a crash undoes the removal of
 //!    a file, a later job removes it again.

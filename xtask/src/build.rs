@@ -14,7 +14,7 @@ use crate::{command, workspace};
 /// The targets of the install command in README.md.
 pub(crate) const PROGRAMS: [&str; 4] = ["--bin", "kvd", "--bin", "kvctl"];
 
-/// Builds kvd and kvctl as users get them. Returns their folder. `profile` is `debug` or `release`.
+/// Builds kvd and kvctl as users get them. Returns their directory. `profile` is `debug` or `release`.
 ///
 /// # Errors
 /// The programs cannot be built.
@@ -27,7 +27,7 @@ pub(crate) fn programs(profile: &str) -> Result<PathBuf> {
     Ok(workspace::target()?.join(profile))
 }
 
-/// Builds kvd and kvctl with a static C library, so that they run on each Linux. Returns their folder.
+/// Builds kvd and kvctl with a static C library, so that they run on each Linux. Returns their directory.
 ///
 /// # Errors
 /// The programs cannot be built.

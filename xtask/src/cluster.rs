@@ -1,7 +1,7 @@
-//! The local cluster: its nodes, their folders and their processes.
+//! The local cluster: its nodes, their directories and their processes.
 //!
 //! `DIR/cluster.json` stores the state between calls of xtask. `DIR/NAME/data` is a node's data
-//! folder, and `DIR/NAME/kvd.log` its output. `DIR/lock` prevents two calls from changing the same
+//! directory, and `DIR/NAME/kvd.log` its output. `DIR/lock` prevents two calls from changing the same
 //! cluster at once.
 
 mod kvctl;
@@ -29,10 +29,10 @@ pub(crate) const LOOK_LIMIT: Duration = Duration::from_secs(1);
 /// The time that a node gets to stop after SIGTERM, before xtask kills it.
 pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(10);
 
-/// The folder option that all cluster commands share.
+/// The directory option that all cluster commands share.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Location {
-    /// Folder of the cluster [default: .kv in the workspace root]
+    /// Directory of the cluster [default: .kv in the workspace root]
     #[arg(long = "dir", value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -43,13 +43,13 @@ impl Location {
         Self { dir: Some(dir.to_owned()) }
     }
 
-    /// The absolute path of the folder.
+    /// The absolute path of the directory.
     ///
     /// # Errors
-    /// The current folder cannot be determined.
+    /// The current directory cannot be determined.
     pub(crate) fn path(&self) -> Result<PathBuf> {
         let dir = self.dir.clone().unwrap_or_else(|| workspace::root().join(".kv"));
-        std::path::absolute(&dir).with_context(|| format!("folder {}", dir.display()))
+        std::path::absolute(&dir).with_context(|| format!("directory {}", dir.display()))
     }
 
     /// Returns ` --dir DIR` if the user gave this option. xtask appends the result to the commands that it
@@ -75,16 +75,16 @@ impl Location {
     /// # Errors
     /// The same as for [`cluster`](Self::cluster) and [`lock`](Self::lock).
     pub(crate) fn change(&self) -> Result<(Lock, Cluster)> {
-        // Check first that the cluster exists, because `lock` creates the folder.
+        // Check first that the cluster exists, because `lock` creates the directory.
         self.cluster()?;
         let lock = self.lock()?;
         Ok((lock, self.cluster()?))
     }
 
-    /// Locks the cluster's folder, so that no other xtask changes the cluster. Creates a missing folder.
+    /// Locks the cluster's directory, so that no other xtask changes the cluster. Creates a missing directory.
     ///
     /// # Errors
-    /// Another xtask holds the lock, or the folder is not writable.
+    /// Another xtask holds the lock, or the directory is not writable.
     pub(crate) fn lock(&self) -> Result<Lock> {
         let dir = self.path()?;
         fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
@@ -102,7 +102,7 @@ impl Location {
     }
 }
 
-/// The lock on a cluster's folder. Dropping it releases the lock.
+/// The lock on a cluster's directory. Dropping it releases the lock.
 #[derive(Debug)]
 pub(crate) struct Lock {
     dir: PathBuf,
@@ -117,16 +117,16 @@ impl Drop for Lock {
 }
 
 impl Lock {
-    /// The cluster's folder.
+    /// The cluster's directory.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Removes the folders of all nodes, the state file and the lock file. Also removes the
-    /// cluster's folder if it is empty then.
+    /// Removes the directories of all nodes, the state file and the lock file. Also removes the
+    /// cluster's directory if it is empty then.
     ///
     /// # Errors
-    /// A file or folder cannot be removed.
+    /// A file or directory cannot be removed.
     pub(crate) fn wipe(self, cluster: &Cluster) -> Result<()> {
         for node in &cluster.nodes {
             node.remove_directory()?;
@@ -146,10 +146,10 @@ impl Lock {
 /// The content of `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cluster {
-    /// Whether the cluster has ever served a client. Until then, its data folders contain no
+    /// Whether the cluster has ever served a client. Until then, its data directories contain no
     /// acknowledged writes.
     pub(crate) served: bool,
-    /// Folder with the `kvd` and `kvctl` programs that the nodes use.
+    /// Directory with the `kvd` and `kvctl` programs that the nodes use.
     pub(crate) bin_dir: PathBuf,
     /// The nodes, sorted by name.
     pub(crate) nodes: Vec<Node>,

@@ -80,7 +80,7 @@ pub(crate) fn status(command: &mut Command) -> Result<ExitCode> {
     Ok(u8::try_from(code).map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Formats a command as a shell line: its environment variables (except the one for cargo's target folder),
+/// Formats a command as a shell line: its environment variables (except the one for cargo's target directory),
 /// the program and the arguments.
 pub(crate) fn typed(command: &Command) -> String {
     let mut words = Vec::new();
@@ -112,7 +112,7 @@ pub(crate) fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Returns the path relative to the current folder if it is inside that folder. Otherwise returns
+/// Returns the path relative to the current directory if it is inside that directory. Otherwise returns
 /// it unchanged.
 pub(crate) fn shown(path: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));

@@ -1,4 +1,4 @@
-//! The help of the programs to which xtask passes its arguments. xtask has copies of these texts in the folder
+//! The help of the programs to which xtask passes its arguments. xtask has copies of these texts in the directory
 //! `help`, so that `--help` builds nothing. A test compares each copy with its program.
 
 use std::ffi::OsStr;

@@ -20,7 +20,7 @@ const FILES: [(&str, &str); 4] = [
     ("LICENSE-APACHE", "LICENSE-APACHE"),
 ];
 
-/// Fills `prefix` with the kvd and the kvctl in the folder `programs`, and with their manual.
+/// Fills `prefix` with the kvd and the kvctl in the directory `programs`, and with their manual.
 pub(crate) fn install(programs: &Path, prefix: &Path) -> Result<()> {
     let manual = prefix.join("manual");
     fs::create_dir_all(&manual).with_context(|| format!("cannot create {}", manual.display()))?;
@@ -62,7 +62,7 @@ fn install_documents(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Creates an empty folder, and removes an earlier one.
+/// Creates an empty directory, and removes an earlier one.
 pub(crate) fn fresh(directory: &Path) -> Result<()> {
     if directory.exists() {
         fs::remove_dir_all(directory).with_context(|| format!("cannot remove {}", directory.display()))?;
@@ -96,7 +96,7 @@ fn without_outside_links(page: &str) -> String {
     text
 }
 
-/// Copies a file with its mode, and creates the missing folders.
+/// Copies a file with its mode, and creates the missing directories.
 pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     let copied = to.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::copy(from, to));
     copied.with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;

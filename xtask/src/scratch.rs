@@ -1,4 +1,4 @@
-//! Folders, processes and ports for the checks that run outside the repository.
+//! Directories, processes and ports for the checks that run outside the repository.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::ops::Deref;
@@ -9,11 +9,11 @@ use std::{env, fs, process};
 use anyhow::{Context, Result};
 use rustix::net::{self, AddressFamily, SocketType};
 
-/// A folder in the temporary folder. Dropping it removes the folder.
+/// A directory in the temporary directory. Dropping it removes the directory.
 pub(crate) struct TemporaryDirectory(PathBuf);
 
 impl TemporaryDirectory {
-    /// Creates the folder, with the empty folder `inside`.
+    /// Creates the directory, with the empty directory `inside`.
     pub(crate) fn new(name: &str, inside: &str) -> Result<Self> {
         let new = Self(env::temp_dir().join(format!("kvd-{name}-{}", process::id())));
         fs::create_dir_all(new.join(inside)).with_context(|| format!("cannot create {}", new.display()))?;

@@ -1,4 +1,4 @@
-//! Reads folders, packages, dependencies and features of a workspace from `cargo metadata`.
+//! Reads directories, packages, dependencies and features of a workspace from `cargo metadata`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -8,13 +8,13 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 
-/// The folder of the root manifest.
+/// The directory of the root manifest.
 pub(crate) fn root() -> &'static Path {
     let xtask = Path::new(env!("CARGO_MANIFEST_DIR"));
     xtask.parent().expect("xtask lies in the workspace root")
 }
 
-/// The folder for build results.
+/// The directory for build results.
 ///
 /// # Errors
 /// The errors of [`metadata`].
@@ -61,9 +61,9 @@ pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
 pub(crate) struct Metadata {
     /// The crates of the workspace.
     pub(crate) packages: Vec<Package>,
-    /// Absolute path of the folder with the root manifest.
+    /// Absolute path of the directory with the root manifest.
     pub(crate) workspace_root: PathBuf,
-    /// The folder for build results, as an absolute path. CARGO_TARGET_DIR changes it.
+    /// The directory for build results, as an absolute path. CARGO_TARGET_DIR changes it.
     pub(crate) target_directory: PathBuf,
 }
 

@@ -121,19 +121,19 @@ fn boolean(text: &str) -> Result<bool, &'static str> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PathError {
-    /// The user has no home folder.
-    #[error("~ means the home folder, but HOME is not an absolute path: write the full path")]
+    /// The user has no home directory.
+    #[error("~ means the home directory, but HOME is not an absolute path: write the full path")]
     NoHome,
     /// The path starts with `~NAME/`.
-    #[error("only ~/ is expanded, and not the home folder of another user: write the full path")]
+    #[error("only ~/ is expanded, and not the home directory of another user: write the full path")]
     OtherUser,
 }
 
-/// Replaces `~` at the start of a path by the home folder, and removes a carriage return at its end. A path
-/// that exists as it is written stays unchanged, because it can be the data folder of a node.
+/// Replaces `~` at the start of a path by the home directory, and removes a carriage return at its end. A path
+/// that exists as it is written stays unchanged, because it can be the data directory of a node.
 ///
 /// # Errors
-/// [`PathError`]: the home folder is unknown.
+/// [`PathError`]: the home directory is unknown.
 pub fn path(written: &Path) -> Result<PathBuf, PathError> {
     let bytes = written.as_os_str().as_bytes();
     if written.exists() {

@@ -217,7 +217,7 @@ pub enum Reason {
     #[error("the node is stopping")]
     Stopping,
     /// The node belongs to no cluster. The node was not added to a cluster yet, or has lost its
-    /// data folder. The node refuses reads, because its empty store does not contain the data of a
+    /// data directory. The node refuses reads, because its empty store does not contain the data of a
     /// cluster.
     #[error("the node belongs to no cluster, so it has no state to read: ask a member (see kvctl status)")]
     NoCluster,

@@ -56,7 +56,7 @@ pub struct NodeStatus {
     pub log: LogStatus,
     /// The status of the store.
     pub store: StoreStatus,
-    /// The disk with the data folder.
+    /// The disk with the data directory.
     pub disk: DiskStatus,
     /// The memory that the process uses, in bytes.
     pub memory_bytes: u64,
@@ -152,7 +152,7 @@ pub struct LogStatus {
     pub bytes_written: u64,
 }
 
-/// The disk that contains a node's data folder. The values are 0 if they are unknown.
+/// The disk that contains a node's data directory. The values are 0 if they are unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskStatus {
@@ -246,7 +246,7 @@ pub struct MemberStatus {
     /// leader reports this field.
     pub feeding: Option<String>,
     /// Whether the member lacks entries that it had acknowledged, because its disk has lost data, or its
-    /// data folder is an old copy. The leader sends the entries again. Only the leader reports this field.
+    /// data directory is an old copy. The leader sends the entries again. Only the leader reports this field.
     pub lost_acknowledged: bool,
 }
 

@@ -21,7 +21,7 @@ fn saved(text: &str) -> Vec<Vec<u8>> {
     ]
 }
 
-/// Runs `kvctl` with the folder of the test as its home folder.
+/// Runs `kvctl` with the directory of the test as its home directory.
 fn at_home(bed: &Bed, arguments: &[&str], variables: &[(&str, &str)]) -> Run {
     fs::create_dir_all(bed.path("work")).unwrap();
     let mut kvctl = Command::new(env!("CARGO_BIN_EXE_kvctl"));

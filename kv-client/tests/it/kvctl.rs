@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 
 use crate::fake::{Action, Fake};
 
-/// A test bed: three fake nodes on loopback, and a temporary folder.
+/// A test bed: three fake nodes on loopback, and a temporary directory.
 pub(crate) struct Bed {
     pub(crate) fake: Fake,
     pub(crate) addresses: Vec<String>,

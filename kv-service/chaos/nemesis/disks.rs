@@ -20,7 +20,7 @@ use crate::sandbox;
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
 /// A node counts as caught up if it lags by fewer than this many committed entries.
 const MAX_LAG: u64 = 200;
-/// The place of the data in a new folder of `kvd etcd`.
+/// The place of the data in a new directory of `kvd etcd`.
 const BELOW_MEMBER: &str = "member/kvd";
 
 /// The time after which `strace` has attached, and the writes that were already durable have their answers.

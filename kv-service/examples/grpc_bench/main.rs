@@ -1,6 +1,6 @@
 //! Benchmarks that call the nodes over gRPC, as the clients of etcd do.
 //!
-//! Each benchmark starts its own clusters of three processes, with their data in the temporary folder.
+//! Each benchmark starts its own clusters of three processes, with their data in the temporary directory.
 //! docs/performance.md has the commands and the results.
 
 mod certificates;
@@ -26,7 +26,7 @@ use tokio::runtime::{Builder, Runtime};
 #[derive(Debug, Parser)]
 #[command(about = "Benchmarks that call the nodes over gRPC")]
 struct Args {
-    /// The folder that contains kvd
+    /// The directory that contains kvd
     #[arg(long, value_name = "DIR")]
     bin_dir: PathBuf,
     #[command(subcommand)]
@@ -46,7 +46,7 @@ enum Benchmark {
 fn main() -> Result<()> {
     let Args { bin_dir, benchmark } = Args::parse();
     let kvd = cluster::Program::Kvd(bin_dir.join("kvd"));
-    let directory = tempfile::tempdir().context("cannot create a temporary folder")?;
+    let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
     // The load leaves most cores to the nodes. The client libraries batch their writes best on one thread.
     let threads = thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4));
     let load = match benchmark {

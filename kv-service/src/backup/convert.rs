@@ -104,7 +104,7 @@ pub(crate) fn checked_directory<'a>(source: &Path, path: &'a Path) -> Result<&'a
 /// Refuses a path in the source, and a path at which a rename would replace a pipe, a device or a link.
 fn check_path(source: &Path, path: &Path, directory: &Path) -> Result<(), BackupError> {
     let whole = directory.join(path.file_name().unwrap_or_default());
-    // In a container, the data folder can be the only place that lasts.
+    // In a container, the data directory can be the only place that lasts.
     let member = source.join(MEMBER);
     let source = if matches!(layout::Contents::of(source), layout::Contents::Nested | layout::Contents::Etcd)
     {
@@ -113,7 +113,7 @@ fn check_path(source: &Path, path: &Path, directory: &Path) -> Result<(), Backup
         source
     };
     let problem = if source.canonicalize().is_ok_and(|source| whole.starts_with(source)) {
-        "is the source, or is in its folder"
+        "is the source, or is in its directory"
     } else if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
         "exists, but is not a regular file"
     } else {

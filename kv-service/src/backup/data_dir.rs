@@ -1,4 +1,4 @@
-//! Reads the store in the data folder of a stopped node.
+//! Reads the store in the data directory of a stopped node.
 //!
 //! A log does not record which of its entries are committed. Each acknowledged write is in the log of a majority, so
 //! the result includes all entries, as after `kvd recover`.
@@ -37,7 +37,7 @@ pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
     let warning = configuration.filter(|members| members.members().len() > 1).map(|_| {
         format!(
             "the log ends with entry {} of term {}. Its last entries count as committed, and other members can have \
-             later ones: use the folder of the member with the highest term, and then the highest entry",
+             later ones: use the directory of the member with the highest term, and then the highest entry",
             last.index, last.term
         )
     });
@@ -82,7 +82,11 @@ fn load(dir: &Path, log: &Inspection<StdFs>, allowance: &Allowance) -> Result<(S
         return Err(damaged(dir, reason));
     }
     if last == EntryId::ZERO {
-        return Err(unusable(dir, "has neither a snapshot nor entries", "use the folder of another member"));
+        return Err(unusable(
+            dir,
+            "has neither a snapshot nor entries",
+            "use the directory of another member",
+        ));
     }
     // A reader of the backup must not be able to create tokens for the cluster.
     store.replace_secret();
@@ -109,8 +113,8 @@ pub(crate) fn continue_with_log(
     }
 }
 
-const NAME_A_SOURCE: &str = "name a backup, a snapshot of etcd, a target that has a backup, or the data folder of a stopped node of kvd";
-pub(super) const CHECK_ACCESS: &str = "check that this user can read the folder";
+const NAME_A_SOURCE: &str = "name a backup, a snapshot of etcd, a target that has a backup, or the data directory of a stopped node of kvd";
+pub(super) const CHECK_ACCESS: &str = "check that this user can read the directory";
 
 pub(super) fn lock(dir: &Path) -> Result<Option<File>, BackupError> {
     let path = dir.join(LOCK);
@@ -206,7 +210,7 @@ mod tests {
     use crate::node::data_dir::{DataDirectory, Peers, error_sinks};
     use crate::store::tests::next_block;
 
-    /// Creates a folder with three puts of term 1 in its log, and with a snapshot of entry 2 of this term.
+    /// Creates a directory with three puts of term 1 in its log, and with a snapshot of entry 2 of this term.
     fn directory(term: u64) -> tempfile::TempDir {
         let (dir, (sinks, errors)) = (tempfile::tempdir().unwrap(), error_sinks());
         let directory = DataDirectory::lock(dir.path()).unwrap();

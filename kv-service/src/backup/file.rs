@@ -56,7 +56,7 @@ impl Backup {
         Self { is_of_etcd: true, ..Self::new(path, loaded, warnings) }
     }
 
-    /// Reads a backup, a snapshot of etcd, or the data folder of a stopped node, and verifies all of it. Needs as
+    /// Reads a backup, a snapshot of etcd, or the data directory of a stopped node, and verifies all of it. Needs as
     /// much memory as a node that holds the same state.
     ///
     /// # Errors
@@ -160,7 +160,7 @@ impl Backup {
         Ok(Self { is_of_etcd, ..Self::new(path, loaded, warnings) })
     }
 
-    /// The file or the folder.
+    /// The file or the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -190,9 +190,9 @@ impl fmt::Display for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Summary { stats, footprint, users, .. } = self.summary;
         let kind = match self.is_of_etcd {
-            true if self.path.is_dir() => "data folder of etcd",
+            true if self.path.is_dir() => "data directory of etcd",
             true => "snapshot of etcd",
-            false if self.path.is_dir() && self.origin.is_none() => "data folder",
+            false if self.path.is_dir() && self.origin.is_none() => "data directory",
             false => "backup",
         };
         writeln!(f, "{}: the {kind} is intact\n", printable(&self.path.to_string_lossy()))?;

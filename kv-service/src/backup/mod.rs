@@ -90,7 +90,7 @@ pub enum BackupError {
         newest: u32,
     },
     /// The converted file cannot be written.
-    #[error("{}: cannot write the file: {source}; check the folder and its free space, and run the command again", path.display())]
+    #[error("{}: cannot write the file: {source}; check the directory and its free space, and run the command again", path.display())]
     #[non_exhaustive]
     Output {
         /// The file.
@@ -105,32 +105,32 @@ pub enum BackupError {
         /// What is wrong.
         reason: String,
     },
-    /// The data folder already contains a node.
+    /// The data directory already contains a node.
     #[error(
-        "data folder {}: contains a node already; nothing was changed: choose an empty --dir, or move the folder away",
+        "data directory {}: contains a node already; nothing was changed: choose an empty --dir, or move the directory away",
         path.display()
     )]
     NotEmpty {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
     },
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The data folder cannot be written.
-    #[error("data folder {}: cannot {doing}: {source}; empty the folder, and run the command again", path.display())]
+    /// The data directory cannot be written.
+    #[error("data directory {}: cannot {doing}: {source}; empty the directory, and run the command again", path.display())]
     Write {
-        /// The step that failed, for example "sync the folder".
+        /// The step that failed, for example "sync the directory".
         doing: &'static str,
-        /// The folder.
+        /// The directory.
         path: PathBuf,
         /// The error of the operating system.
         source: io::Error,
     },
     /// The log or the snapshot cannot be written.
-    #[error("data folder {}: {reason}; empty the folder, and run the command again", path.display())]
+    #[error("data directory {}: {reason}; empty the directory, and run the command again", path.display())]
     Store {
-        /// The folder.
+        /// The directory.
         path: PathBuf,
         /// The error of the log or of the snapshot store.
         reason: StoreError,

@@ -18,7 +18,7 @@ pub struct RestoreOptions {
     pub bump_revision: u64,
     /// No lease expires for this time after the start of the cluster, unless it is renewed.
     pub hold_leases: Duration,
-    /// Whether a new folder gets its data below the folder `member`, as under `kvd etcd`. A backup of a cluster
+    /// Whether a new directory gets its data below the directory `member`, as under `kvd etcd`. A backup of a cluster
     /// version below 5 never does.
     pub nests: bool,
     /// Whether the new cluster starts as after a compaction at the newest revision.

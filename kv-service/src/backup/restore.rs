@@ -1,4 +1,4 @@
-//! Creates the data folder of a member of a new cluster from a backup.
+//! Creates the data directory of a member of a new cluster from a backup.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,7 @@ const TERM: Term = Term(1);
 /// The settings of the node that [`restore`] creates from a backup.
 #[derive(Clone, Debug)]
 pub struct NewNode {
-    /// The data folder, which must be empty.
+    /// The data directory, which must be empty.
     pub dir: PathBuf,
     /// The name of the node.
     pub name: String,
@@ -58,7 +58,7 @@ pub struct Restored {
     pub stats: Stats,
 }
 
-/// Creates the data folder of `node`. The node is the only member of a new
+/// Creates the data directory of `node`. The node is the only member of a new
 /// cluster, which starts with the state of the backup, at a later revision and without the history.
 ///
 /// # Errors
@@ -81,7 +81,7 @@ pub fn restore_with(
 ) -> Result<impl fmt::Display + use<>, BackupError> {
     let clock = time_for_revision(&backup, options).and_then(|needed| warning_of_clock(system_ms(), needed));
     let clock =
-        clock.map(|text| format!("{text}. Correct the clock, remove the new folder, and restore again"));
+        clock.map(|text| format!("{text}. Correct the clock, remove the new directory, and restore again"));
     let options = &after_used_revisions(&backup, options);
     let checked = options.check(&node.name, &node.peer_address, backup.store.stats().revision);
     checked.map_err(|reason| BackupError::Options { reason })?;
@@ -91,7 +91,7 @@ pub fn restore_with(
         text += &format!("The restored data is {origin}.\n");
     }
     let keeps_revisions = options.keeps_revisions(backup.is_of_etcd);
-    // A backup of an earlier cluster version can belong to a trial, and the previous release must open its folder.
+    // A backup of an earlier cluster version can belong to a trial, and the previous release must open its directory.
     let nests = options.nests && (backup.is_of_etcd || backup.store.cluster_version() >= VERSION_5);
     let saved_revision = backup.store.stats().revision;
     let store = prepare(backup, options);
@@ -100,7 +100,7 @@ pub fn restore_with(
     if revision == saved_revision {
         text += &format!(
             "warning: the revisions continue after {revision}. If clients have seen later ones, watches miss changes and \
-             fencing tokens repeat: then restore into an empty folder with --bump-revision 1000000000 --mark-compacted\n"
+             fencing tokens repeat: then restore into an empty directory with --bump-revision 1000000000 --mark-compacted\n"
         );
     } else if saved_revision < LONG_REVISION && revision >= LONG_REVISION {
         text += &format!(
@@ -202,7 +202,7 @@ pub(super) fn reserve_memory(store: &Store, dir: &Path) -> Result<(), BackupErro
     Allowance::reserve_files(dir, bytes).map_err(|source| BackupError::Read { path: dir.to_owned(), source })
 }
 
-/// Creates the data folder `dir`. `write` gets this folder, and the temporary one for the log and the snapshot.
+/// Creates the data directory `dir`. `write` gets this directory, and the temporary one for the log and the snapshot.
 pub(super) fn create<T>(
     dir: &Path,
     nests: bool,
@@ -214,12 +214,12 @@ pub(super) fn create<T>(
         return Err(BackupError::Options { reason });
     }
     if nests && contents == Contents::Nothing {
-        layout::nest(dir).map_err(failed("create the folder member"))?;
+        layout::nest(dir).map_err(failed("create the directory member"))?;
     }
     let data = layout::data(dir);
     let restored = fill(&data, write)?;
     if data != dir {
-        layout::mark(dir).map_err(failed("complete the folder member"))?;
+        layout::mark(dir).map_err(failed("complete the directory member"))?;
     }
     Ok(restored)
 }
@@ -264,7 +264,7 @@ impl fmt::Display for Restored {
              revision   {} (later than all revisions of the old cluster)\n  \
              last entry {last}\n\n\
              Start it with kvd run and the same settings. Then add the other nodes, one at a time, with an empty data \
-             folder each:\n\n  \
+             directory each:\n\n  \
              kvd run --name NAME --dir DIR --client HOST:PORT --peer HOST:PORT {join} --join-existing\n  \
              kvctl {to} member add NAME --peer HOST:PORT --client HOST:PORT\n",
             stats.keys, stats.revision

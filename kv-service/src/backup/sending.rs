@@ -1,7 +1,7 @@
 //! Passes a backup in parts to its reader: a client, or the target of a continuous backup.
 //!
 //! A slow reader keeps a copy of the store alive. If that copy needs too much memory, the rest of the backup goes to a
-//! *spool*, a file without a name in the data folder. The copy then ends, and the reader continues at its own speed.
+//! *spool*, a file without a name in the data directory. The copy then ends, and the reader continues at its own speed.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};

@@ -95,11 +95,11 @@ pub struct FileArg {
 /// The command line of `kvd recover`.
 #[derive(Clone, Debug, Args)]
 pub struct RecoverArgs {
-    /// The option with the path of the settings file. This command uses only the data folder and the
+    /// The option with the path of the settings file. This command uses only the data directory and the
     /// certificates from the file.
     #[command(flatten)]
     pub file: FileArg,
-    /// The data folder of the surviving node.
+    /// The data directory of the surviving node.
     #[command(flatten)]
     pub folder: DataDir,
     /// The certificates of the cluster, to ask the other members.
@@ -164,7 +164,7 @@ pub enum SnapshotCommand {
 pub enum InspectCommand {
     /// List the Raft log segments with their entries, terms and any corruption
     Log {
-        /// The data folder to inspect, and the output format.
+        /// The data directory to inspect, and the output format.
         #[command(flatten)]
         args: InspectArgs,
         /// List individual log entries instead of segments
@@ -173,7 +173,7 @@ pub enum InspectCommand {
     },
     /// Show the node's IDs, term and vote, and the cluster membership
     Meta {
-        /// The data folder to inspect, and the output format.
+        /// The data directory to inspect, and the output format.
         #[command(flatten)]
         args: InspectArgs,
     },
@@ -181,7 +181,7 @@ pub enum InspectCommand {
     ///
     /// Every snapshot is verified. Values are loaded into memory only with --keys.
     Snapshot {
-        /// The data folder to inspect, and the output format.
+        /// The data directory to inspect, and the output format.
         #[command(flatten)]
         args: InspectArgs,
         /// List the keys in the latest intact snapshot instead

@@ -19,9 +19,11 @@ impl Location {
         let text = path.to_string_lossy();
         let Some(rest) = text.strip_prefix("s3://") else {
             return match text.split('/').next() {
-                _ if text.is_empty() => Err("is empty (expected a folder, or s3://BUCKET/PREFIX)".to_owned()),
+                _ if text.is_empty() => {
+                    Err("is empty (expected a directory, or s3://BUCKET/PREFIX)".to_owned())
+                }
                 Some(scheme) if scheme.ends_with(':') => {
-                    Err(format!("starts with {scheme} (expected a folder, or s3://BUCKET/PREFIX)"))
+                    Err(format!("starts with {scheme} (expected a directory, or s3://BUCKET/PREFIX)"))
                 }
                 _ => Ok(Self::Directory(path.to_owned())),
             };

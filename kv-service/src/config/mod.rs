@@ -3,7 +3,7 @@
 //! [`Settings`], [`ExtraSettings`] and [`ListenSettings`] declare the settings. Their values come from flags,
 //! environment variables, a config file and defaults. [`Config`] is the validated form of [`Settings`].
 //!
-//! All nodes of a cluster can use the same settings, except for the name, the folder and the
+//! All nodes of a cluster can use the same settings, except for the name, the directory and the
 //! addresses.
 
 // Those types are released, so they stop here. The rest of the crate sees an `Action` and a `NodeConfig`. To add a
@@ -88,7 +88,7 @@ use crate::tasks::retention::Limits;
 pub struct Config {
     /// The name of the node, which is unique in its cluster.
     pub name: String,
-    /// The path of the node's data folder.
+    /// The path of the node's data directory.
     pub dir: PathBuf,
     /// The address on which to listen for clients.
     pub client_listen: Address,

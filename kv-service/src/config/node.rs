@@ -367,7 +367,7 @@ pub(crate) struct Profile {
     pub(crate) max_learners: Option<usize>,
     /// Whether a new node that lists only itself creates its cluster without regard to callers.
     pub(crate) creates_at_once: bool,
-    /// Whether the data folder has other addresses for this member than its settings.
+    /// Whether the data directory has other addresses for this member than its settings.
     pub(crate) has_moved: bool,
     /// Whether the node keeps the cluster version from rising.
     pub(crate) is_on_trial: bool,

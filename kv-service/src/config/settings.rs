@@ -15,7 +15,7 @@ use super::headings::{CLUSTER, LIMITS, LOGGING, NETWORK, RAFT, STORAGE, TLS};
 use super::logging::{LogFormat, check_filter};
 use super::{Address, ByteSize, ExtraSettings};
 
-/// The default data folder for a user without a home folder. Service accounts usually have no home folder.
+/// The default data directory for a user without a home directory. Service accounts usually have no home directory.
 const SERVICE_DIRECTORY: &str = "/var/lib/kvd";
 
 /// The value of a time that has no limit.
@@ -27,7 +27,7 @@ pub struct Settings {
     /// Node name, unique within the cluster
     #[arg(long, env = "KV_NAME", default_value = "n1")]
     pub name: String,
-    /// The flag for the data folder.
+    /// The flag for the data directory.
     #[command(flatten)]
     pub folder: DataDir,
     /// Address to listen on for client traffic
@@ -120,7 +120,7 @@ pub struct Settings {
     pub log_format: LogFormat,
 }
 
-/// The setting of the data folder, which several commands use.
+/// The setting of the data directory, which several commands use.
 #[derive(Clone, Debug, Args)]
 pub struct DataDir {
     /// Data directory. It holds the node's identity, so never copy it or reuse it for another node [default: kvd in
@@ -174,8 +174,8 @@ fn age(text: &str) -> Result<Duration, humantime::DurationError> {
     if trim(text) == UNLIMITED { Ok(Duration::MAX) } else { humantime::parse_duration(text) }
 }
 
-/// Returns the default data folder, as the XDG Base Directory Specification defines it. Relative paths in the
-/// environment variables are ignored. The folder does not depend on the working directory, so that a node
+/// Returns the default data directory, as the XDG Base Directory Specification defines it. Relative paths in the
+/// environment variables are ignored. The directory does not depend on the working directory, so that a node
 /// always finds its data.
 pub(super) fn usual_directory() -> PathBuf {
     let directory = |variable| env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute());

@@ -56,7 +56,7 @@ impl Node {
     /// it.
     ///
     /// # Errors
-    /// [`StartError`]: the folder cannot be used, for example because another node uses it.
+    /// [`StartError`]: the directory cannot be used, for example because another node uses it.
     pub async fn alone(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
         let [client, peer] = ["client", "peer"].map(|port| {
             format!("{ALONE}-{port}:1").parse::<Address>().expect("it has the form of an address")
@@ -69,7 +69,7 @@ impl Node {
     /// cluster. This method returns before the cluster has a leader.
     ///
     /// # Errors
-    /// [`StartError`]: the folder or a port cannot be used.
+    /// [`StartError`]: the directory or a port cannot be used.
     pub async fn start(config: Config) -> Result<Self, StartError> {
         Self::run(config, true).await
     }

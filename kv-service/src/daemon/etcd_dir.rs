@@ -1,4 +1,4 @@
-//! Prepares the data folder of a node with `--etcd-folder`.
+//! Prepares the data directory of a node with `--etcd-folder`.
 
 use std::fmt::Display;
 use std::future::pending;
@@ -123,7 +123,7 @@ fn choose_layout(dir: &Path, nests: bool) -> Result<(), StartError> {
     if contents == Contents::Nothing && nests {
         layout::nest(dir).map_err(|error| {
             refused(format!(
-                "{}: cannot write its folder member: {error}; allow this user to read and write all of it",
+                "{}: cannot write its directory member: {error}; allow this user to read and write all of it",
                 dir.display()
             ))
         })?;
@@ -131,7 +131,7 @@ fn choose_layout(dir: &Path, nests: bool) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Marks the folder of a node that has its identity. A refused start leaves no mark, so a script still adds the member.
+/// Marks the directory of a node that has its identity. A refused start leaves no mark, so a script still adds the member.
 pub(super) fn mark(dir: &Path) {
     if let Err(error) = layout::mark(dir) {
         tracing::warn!(

@@ -1,9 +1,9 @@
-//! Migrates a data folder to the format of this program.
+//! Migrates a data directory to the format of this program.
 //!
 //! The migration rewrites no data, because the store reads the entries and the snapshots of format 0.
 //! Snapshots and the compaction of the log replace them over time. See ADR 0019.
 //!
-//! Invariant (origin first): the folder states format 0 durably before it states today's format. After a
+//! Invariant (origin first): the directory states format 0 durably before it states today's format. After a
 //! crash between the two steps, the next start examines the data again, and finds the same origin.
 
 #[cfg(test)]
@@ -19,17 +19,17 @@ use crate::store::format_0;
 /// The oldest peer protocol whose programs all read both format 0 and today's format.
 const READS_BOTH_FORMATS: u16 = 2;
 
-/// What the start of a node has found out about the format of its folder.
+/// What the start of a node has found out about the format of its directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Migration {
     /// Whether the data of the cluster began in format 0.
     has_format_0: bool,
-    /// Whether the folder states today's format.
+    /// Whether the directory states today's format.
     is_complete: bool,
 }
 
 impl Migration {
-    /// Examines the folder without changing it.
+    /// Examines the directory without changing it.
     pub(super) fn examine<F: Fs>(directory: &DataDirectory<F>) -> Result<Self, FolderError> {
         let stated = directory.formats()?;
         let is_complete = stated.contains(&FORMAT_AT_START);
@@ -37,7 +37,7 @@ impl Migration {
         Ok(Self { has_format_0, is_complete })
     }
 
-    /// Makes the folder state its formats. Call this before the node writes an entry.
+    /// Makes the directory state its formats. Call this before the node writes an entry.
     pub(super) fn complete<F: Fs>(self, directory: &DataDirectory<F>) -> Result<(), FolderError> {
         if self.is_complete {
             return Ok(());
@@ -45,7 +45,7 @@ impl Migration {
         if self.has_format_0 {
             directory.add_format(0)?;
             tracing::warn!(
-                "migrated the data folder from format 0: older programs can no longer use it, and this node works \
+                "migrated the data directory from format 0: older programs can no longer use it, and this node works \
                  only with members that run this version of kvd or a later one"
             );
         }
@@ -64,7 +64,7 @@ impl Migration {
 }
 
 /// Whether a snapshot or the first command of the log has format 0. Ignores files that cannot be read,
-/// because opening the folder reports them.
+/// because opening the directory reports them.
 fn contains_format_0<F: Fs>(directory: &DataDirectory<F>) -> bool {
     let (fs, path) = (directory.fs(), directory.path());
     let snapshots = raft_snapshot::inspect(&path.join(SNAPSHOTS), fs, raft_snapshot::Options::default());

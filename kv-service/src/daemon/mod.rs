@@ -1,7 +1,7 @@
 //! Runs a node: starts and stops its storage, its network, the consensus module and the server for clients.
 //!
-//! A starting node first binds its ports. `opening` then locks the data folder, settles the identity of the node,
-//! and opens the folder. Threads and tasks start last.
+//! A starting node first binds its ports. `opening` then locks the data directory, settles the identity of the node,
+//! and opens the directory. Threads and tasks start last.
 //!
 //! The consensus thread runs Raft, the connections to other nodes and short applies. Workers serve the
 //! clients. The log and the snapshots have their own threads.
@@ -148,7 +148,7 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     background: Pin<Box<dyn Future<Output = Ended> + Send>>,
     peers: calls::Server,
     archiver: Option<Archiver>,
-    /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
+    /// Holds the lock of the data directory. This field is the last one, so it is dropped after all others.
     directory: DataDirectory<F>,
 }
 

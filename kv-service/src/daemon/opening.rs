@@ -1,4 +1,4 @@
-//! The steps of a start before the consensus module runs. A failed start may have created the folder, repaired it
+//! The steps of a start before the consensus module runs. A failed start may have created the directory, repaired it
 //! after a crash, or recorded that its cluster has ended. It has changed nothing else in it.
 
 use std::future::pending;
@@ -25,7 +25,7 @@ use crate::node::{Host, promise};
 use crate::server::waiting;
 use crate::store::{Preloaded, SharedAccess};
 
-/// A node whose identity is settled, with its open folder.
+/// A node whose identity is settled, with its open directory.
 pub(super) struct Opening<F: Fs> {
     pub(super) directory: DataDirectory<F>,
     pub(super) opened: Opened<F>,
@@ -103,7 +103,7 @@ impl<F: Fs> Opening<F> {
     }
 }
 
-/// Gives a new folder its identity, which can need other nodes.
+/// Gives a new directory its identity, which can need other nodes.
 async fn prepare(
     directory: &DataDirectory<impl Fs>,
     config: &NodeConfig,
@@ -125,7 +125,7 @@ async fn prepare(
     }
 }
 
-/// Refuses a mistyped folder before it is opened.
+/// Refuses a mistyped directory before it is opened.
 async fn look_ahead(
     directory: &DataDirectory<impl Fs>,
     config: &NodeConfig,
@@ -148,7 +148,7 @@ async fn look_ahead(
     .await
 }
 
-/// Whether the folder has other addresses for this member than its settings.
+/// Whether the directory has other addresses for this member than its settings.
 fn has_moved(opened: &Opened<impl Fs>, local: &Local, profile: &Profile) -> bool {
     let own = opened.configuration().and_then(|members| members.member(local.node_id));
     // The log of a new member can end before the entry with its client address.

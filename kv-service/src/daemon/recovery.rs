@@ -1,6 +1,6 @@
 //! Makes one node the only voter of a new cluster, for `kvd recover` and for `--force-new-cluster`.
 //!
-//! [`others`] checks that the cluster no longer works. [`Examined`] changes the folder. [`advance`] completes the
+//! [`others`] checks that the cluster no longer works. [`Examined`] changes the directory. [`advance`] completes the
 //! recovery when the node starts. [`force`] decides when the flag acts.
 
 mod advance;
@@ -33,19 +33,19 @@ pub use others::Alive;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The folder contains no node.
-    #[error("data folder {}: contains no node; nothing was changed: correct --dir", path.display())]
+    /// The directory contains no node.
+    #[error("data directory {}: contains no node; nothing was changed: correct --dir", path.display())]
     NoNode {
-        /// The path of the data folder.
+        /// The path of the data directory.
         path: PathBuf,
     },
     /// The node cannot be recovered.
-    #[error("data folder {}: {source}", path.display())]
+    #[error("data directory {}: {source}", path.display())]
     Unfit {
-        /// The path of the data folder.
+        /// The path of the data directory.
         path: PathBuf,
         /// The reason why the node cannot be recovered.
         source: RecoveryError,
@@ -60,9 +60,9 @@ pub enum RecoverError {
     #[error("cannot ask the other members: {0}")]
     Runtime(#[source] io::Error),
     /// The log could not be written. The write may be incomplete, so run `kvd recover` again.
-    #[error("data folder {}: {reason}; repair the disk, then run kvd recover again", path.display())]
+    #[error("data directory {}: {reason}; repair the disk, then run kvd recover again", path.display())]
     Write {
-        /// The path of the data folder.
+        /// The path of the data directory.
         path: PathBuf,
         /// The error of the log.
         reason: StoreError,
@@ -95,7 +95,7 @@ fn open_verified<F: Fs>(
     Ok(opened)
 }
 
-/// The open folder of a node that can be recovered.
+/// The open directory of a node that can be recovered.
 pub(crate) struct Examined<F: Fs> {
     opened: Opened<F>,
     errors: Receiver<StoreError>,

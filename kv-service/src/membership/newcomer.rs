@@ -38,7 +38,7 @@ impl<F: Fs> Start<'_, F> {
         if let Some(seed) = Seed::read(directory)? {
             let incomplete = || StartError::Join {
                 dir: directory.path().to_owned(),
-                reason: "the restore was interrupted: empty the folder, and restore again".to_owned(),
+                reason: "the restore was interrupted: empty the directory, and restore again".to_owned(),
             };
             let (id, _) = found.ok_or_else(incomplete)?;
             return seed.unite(self, local(id)).await;

@@ -1,6 +1,6 @@
 //! Makes one cluster of nodes that were restored separately from the same file.
 //!
-//! Each folder has the same snapshot, a random node id, and no cluster. The nodes create their cluster by the rule
+//! Each directory has the same snapshot, a random node id, and no cluster. The nodes create their cluster by the rule
 //! of [`decide`](crate::node::bootstrap::decide), with the digest of the file as a statement. The first configuration is the
 //! entry after the snapshot. A node that is restored again has another id, so that configuration does not list it.
 //!
@@ -28,7 +28,7 @@ use crate::node::data_dir::{DataDirectory, FolderError, Peers, error_sinks};
 /// The term of the snapshot and of the first configuration. No node leads in it.
 pub(crate) const TERM: Term = Term(1);
 
-/// What a restored node needs to find the others. The order of the fields is part of the folder's format.
+/// What a restored node needs to find the others. The order of the fields is part of the directory's format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Seed {
     /// Equal digests mean equal states.
@@ -39,7 +39,7 @@ pub(crate) struct Seed {
     pub(crate) join: Vec<String>,
 }
 
-/// Writes the state into a new folder, as the snapshot of the entry at `index`.
+/// Writes the state into a new directory, as the snapshot of the entry at `index`.
 pub(crate) fn write_state<F: Fs>(
     directory: &DataDirectory<F>,
     log: &LogOptions,
@@ -79,7 +79,7 @@ impl Seed {
         directory.read_seed(|bytes| postcard::from_bytes(bytes).ok())
     }
 
-    /// Waits for the other nodes, and stores the cluster in the folder. A node tells its cluster to others only
+    /// Waits for the other nodes, and stores the cluster in the directory. A node tells its cluster to others only
     /// after the seed is removed, so it can decide again after a crash.
     pub(super) async fn unite<F: Fs>(self, mut start: Start<'_, F>, local: Local) -> Result<(), StartError> {
         let directory = start.directory;

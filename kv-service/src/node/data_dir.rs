@@ -1,4 +1,4 @@
-//! The data folder contains the identity of a node, and everything that the node must not lose.
+//! The data directory contains the identity of a node, and everything that the node must not lose.
 //!
 //! ```text
 //! DIR/  LOCK    held while the node runs
@@ -6,18 +6,18 @@
 //!       snap/   snapshots (raft-snapshot)
 //!       …       small files, which `small_files` lists
 //! ```
-//! The program locks the folder first. The program then reads the snapshots, opens the log (which must
-//! continue from the newest valid snapshot), and opens the snapshots for writing. A folder without a log and
-//! without snapshots is new. A new folder gets a new node id, which no other folder ever uses.
+//! The program locks the directory first. The program then reads the snapshots, opens the log (which must
+//! continue from the newest valid snapshot), and opens the snapshots for writing. A directory without a log and
+//! without snapshots is new. A new directory gets a new node id, which no other directory ever uses.
 //!
-//! Invariant (refusal changes nothing): the program repairs a folder only after it has checked the
-//! whole folder. A folder that is refused is unchanged, and the error lists all problems.
+//! Invariant (refusal changes nothing): the program repairs a directory only after it has checked the
+//! whole directory. A directory that is refused is unchanged, and the error lists all problems.
 //!
 //! Invariant (one-identity): a node id is created only if there is neither a log nor a snapshot. If
-//! there is a snapshot but no log, the node has lost its term and vote, and the program refuses the folder.
+//! there is a snapshot but no log, the node has lost its term and vote, and the program refuses the directory.
 //!
 //! If the log starts after the end of the newest valid snapshot, the node has lost a snapshot. Only another
-//! member can replace that snapshot, so the program refuses the folder unless the node has peers.
+//! member can replace that snapshot, so the program refuses the directory unless the node has peers.
 
 mod error;
 pub(crate) mod format;
@@ -65,12 +65,12 @@ pub(crate) const LOG: &str = "log";
 pub(crate) const SNAPSHOTS: &str = "snap";
 
 const ALLOW_ACCESS: &str =
-    "allow this user to read and write the folder, and check that its disk is not full";
+    "allow this user to read and write the directory, and check that its disk is not full";
 
-/// The pause before the second attempt to lock a folder.
+/// The pause before the second attempt to lock a directory.
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
 
-/// A locked data folder.
+/// A locked data directory.
 #[derive(Debug)]
 pub(crate) struct DataDirectory<F: Fs = StdFs> {
     fs: F,
@@ -95,7 +95,7 @@ impl Peers {
     }
 }
 
-/// The contents of the data folder. The threads of the log and of the snapshot store have not started yet.
+/// The contents of the data directory. The threads of the log and of the snapshot store have not started yet.
 pub(crate) struct Opened<F: Fs = StdFs> {
     pub(crate) node_id: NodeId,
     pub(crate) recovered: Recovered,
@@ -105,7 +105,7 @@ pub(crate) struct Opened<F: Fs = StdFs> {
     snapshots: SnapshotFiles<F>,
 }
 
-/// The problems in the folder that were found and repaired. The node logs these problems.
+/// The problems in the directory that were found and repaired. The node logs these problems.
 pub(crate) struct Findings {
     log: RecoveryReport,
     snapshots: raft_snapshot::OpenReport,
@@ -114,8 +114,8 @@ pub(crate) struct Findings {
 }
 
 impl DataDirectory {
-    /// Creates the folder durably if it does not exist, and locks it. A new folder is readable only by its
-    /// owner, because the folder holds all values and the key that signs login tokens.
+    /// Creates the directory durably if it does not exist, and locks it. A new directory is readable only by its
+    /// owner, because the directory holds all values and the key that signs login tokens.
     pub(crate) fn lock(path: &Path) -> Result<Self, FolderError> {
         let is_new = !path.exists();
         let directory = Self::lock_on(StdFs, path)?;
@@ -125,14 +125,14 @@ impl DataDirectory {
         Ok(directory)
     }
 
-    /// Whether a node uses the folder at `path` now. Changes nothing, but holds a shared lock for a
+    /// Whether a node uses the directory at `path` now. Changes nothing, but holds a shared lock for a
     /// moment.
     pub(crate) fn is_in_use(path: &Path) -> io::Result<bool> {
         is_locked(&path.join(LOCK))
     }
 
-    /// Returns the node and the cluster to which the folder at `path` belongs. Returns `None` if
-    /// the folder is new or does not exist. Requires no lock and changes nothing.
+    /// Returns the node and the cluster to which the directory at `path` belongs. Returns `None` if
+    /// the directory is new or does not exist. Requires no lock and changes nothing.
     pub(crate) fn identify(
         fs: &impl Fs,
         path: &Path,
@@ -162,7 +162,7 @@ pub(crate) fn is_locked(path: &Path) -> io::Result<bool> {
 }
 
 impl<F: Fs> DataDirectory<F> {
-    /// Like [`lock`](DataDirectory::lock), on any file system. Refuses a folder of a newer program.
+    /// Like [`lock`](DataDirectory::lock), on any file system. Refuses a directory of a newer program.
     pub(crate) fn lock_on(fs: F, path: &Path) -> Result<Self, FolderError> {
         stated_formats(&fs, path)?;
         make_directory(&fs, path)?;
@@ -198,10 +198,10 @@ impl<F: Fs> DataDirectory<F> {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             created => drop(created.map_err(failed("create the file", &path, ALLOW_ACCESS))?),
         }
-        self.fs.sync_dir(&self.path).map_err(failed("sync the folder", &self.path, ALLOW_ACCESS))
+        self.fs.sync_dir(&self.path).map_err(failed("sync the directory", &self.path, ALLOW_ACCESS))
     }
 
-    /// Opens the contents of the folder. A new folder gets a node id and an empty log.
+    /// Opens the contents of the directory. A new directory gets a node id and an empty log.
     pub(crate) fn open(
         &self,
         options: &LogOptions,
@@ -328,13 +328,13 @@ impl<F: Fs> Opened<F> {
 }
 
 impl Findings {
-    /// Writes log messages about the problems that were found in the data folder.
+    /// Writes log messages about the problems that were found in the data directory.
     pub(crate) fn trace(&self) {
         for damaged in &self.snapshots.damaged {
             tracing::warn!("ignored a damaged snapshot: {damaged}");
         }
         for refused in &self.snapshots.refused {
-            tracing::warn!("cannot clean up the snapshot folder: {refused}");
+            tracing::warn!("cannot clean up the snapshot directory: {refused}");
         }
         if let Some(torn) = &self.log.torn_tail {
             let (file, pages) = (torn.path.display(), torn.pages);
@@ -370,26 +370,26 @@ impl fmt::Display for Findings {
     }
 }
 
-/// Creates the folder and its parents, and makes their directory entries durable. The entries of existing
-/// folders are also synced, because the process that created these folders may have been killed before it
+/// Creates the directory and its parents, and makes their directory entries durable. The entries of existing
+/// directories are also synced, because the process that created these directories may have been killed before it
 /// synced them.
 fn make_directory<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
     const REMEDY: &str = "choose a --dir that this user can create or write to";
-    fs.create_dir_all(path).map_err(failed("create the folder", path, REMEDY))?;
+    fs.create_dir_all(path).map_err(failed("create the directory", path, REMEDY))?;
     for above in path.ancestors().skip(1) {
         let above = if above.as_os_str().is_empty() { Path::new(".") } else { above };
         match fs.sync_dir(above) {
             // Two errors are harmless. `PermissionDenied` means that this user cannot read the
-            // parent folder, so the node has created nothing in it. `InvalidInput` means that the
+            // parent directory, so the node has created nothing in it. `InvalidInput` means that the
             // file system is read-only, so it has no changes to sync.
             Err(error) if matches!(error.kind(), PermissionDenied | InvalidInput) => {}
-            synced => synced.map_err(failed("sync the folder", above, REMEDY))?,
+            synced => synced.map_err(failed("sync the directory", above, REMEDY))?,
         }
     }
     Ok(())
 }
 
-/// Creates the callbacks (sinks) for a program that changes a folder without running its node. The returned
+/// Creates the callbacks (sinks) for a program that changes a directory without running its node. The returned
 /// receiver gets the errors of the log and of the snapshot store.
 pub(crate) fn error_sinks() -> (Sinks, Receiver<StoreError>) {
     let (log_errors, errors) = channel();

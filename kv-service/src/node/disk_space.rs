@@ -73,7 +73,7 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
                 space.measured(available, sizes);
                 fits = available >= sizes.needed;
             }
-            Err(error) => tracing::debug!(%error, "cannot measure the free space of the data folder"),
+            Err(error) => tracing::debug!(%error, "cannot measure the free space of the data directory"),
         }
         if space.is_low() != was_low {
             report(&dir, space.is_low());

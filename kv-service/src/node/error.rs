@@ -9,20 +9,20 @@ use super::address::Address;
 use crate::node::data_dir::FolderError;
 use crate::node::remedies::LEFT_BEHIND;
 
-/// The reason why a node cannot start. A failed start can create or repair the data folder, but
+/// The reason why a node cannot start. A failed start can create or repair the data directory, but
 /// changes nothing else in it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// The node cannot write the snapshot that completes `kvd recover`.
     #[error(
-        "data folder {}: cannot complete kvd recover: {source}. No data is lost: check that the disk has room for a \
+        "data directory {}: cannot complete kvd recover: {source}. No data is lost: check that the disk has room for a \
          snapshot, and start the node again",
         dir.display()
     )]
     #[non_exhaustive]
     Recovery {
-        /// The data folder.
+        /// The data directory.
         dir: PathBuf,
         /// What has failed.
         source: raft_core::state_machine::ApplyError,
@@ -40,19 +40,19 @@ pub enum StartError {
         source: io::Error,
     },
     /// The cluster has a later version of the application than this program.
-    #[error("data folder {}: {reason}", dir.display())]
+    #[error("data directory {}: {reason}", dir.display())]
     #[non_exhaustive]
     OldApplication {
-        /// The data folder.
+        /// The data directory.
         dir: PathBuf,
         /// Both versions, and what to do.
         reason: String,
     },
-    /// The types of the application would misread the data in the folder.
-    #[error("data folder {}: {reason}", dir.display())]
+    /// The types of the application would misread the data in the directory.
+    #[error("data directory {}: {reason}", dir.display())]
     #[non_exhaustive]
     ChangedTypes {
-        /// The data folder.
+        /// The data directory.
         dir: PathBuf,
         /// The fields that have changed, and what to do.
         reason: String,
@@ -61,56 +61,56 @@ pub enum StartError {
     #[cfg(feature = "tls")]
     #[error(transparent)]
     Tls(#[from] raft_net::tls::TlsError),
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The data folder has data of etcd that the node cannot take over, or cannot get its layout.
-    #[error("data folder {reason}")]
+    /// The data directory has data of etcd that the node cannot take over, or cannot get its layout.
+    #[error("data directory {reason}")]
     #[non_exhaustive]
     EtcdFolder {
         /// The path, the problem, and what the operator can do.
         reason: String,
     },
-    /// The data folder belongs to another member.
+    /// The data directory belongs to another member.
     #[error(
-        "data folder {}: belongs to member {found} (node {id}), but this node was started as {expected}: use --name \
-         {found}, or the folder of {expected}",
+        "data directory {}: belongs to member {found} (node {id}), but this node was started as {expected}: use --name \
+         {found}, or the directory of {expected}",
         dir.display()
     )]
     OtherMember {
-        /// The path of the data folder.
+        /// The path of the data directory.
         dir: PathBuf,
-        /// The id of the node in the folder.
+        /// The id of the node in the directory.
         id: NodeId,
-        /// The name that the configuration contains for the node in the folder.
+        /// The name that the configuration contains for the node in the directory.
         found: String,
         /// The name on the command line.
         expected: String,
     },
     /// This program is too old to support the cluster version.
     #[error(
-        "data folder {}: its cluster has version {needed}, but this program supports only versions up to {found}: start the newer \
+        "data directory {}: its cluster has version {needed}, but this program supports only versions up to {found}: start the newer \
          program again, as on the other nodes",
         dir.display()
     )]
     TooOld {
-        /// The path of the data folder.
+        /// The path of the data directory.
         dir: PathBuf,
         /// The newest version that this program supports.
         found: u32,
         /// The version of the cluster.
         needed: u32,
     },
-    /// The data folder belongs to another cluster.
+    /// The data directory belongs to another cluster.
     #[error(
-        "data folder {}: belongs to cluster {found}, but {peer} at {address}, listed in --join, belongs to cluster \
+        "data directory {}: belongs to cluster {found}, but {peer} at {address}, listed in --join, belongs to cluster \
          {expected}: correct --dir or --join. After kvd recover, {LEFT_BEHIND}",
         dir.display()
     )]
     OtherCluster {
-        /// The path of the data folder.
+        /// The path of the data directory.
         dir: PathBuf,
-        /// The id of the cluster to which the folder belongs.
+        /// The id of the cluster to which the directory belongs.
         found: ClusterId,
         /// The listed node that belongs to the other cluster.
         peer: String,
@@ -120,19 +120,19 @@ pub enum StartError {
         expected: ClusterId,
     },
     /// A new or restored node cannot become a member.
-    #[error("data folder {}: this node cannot join its cluster: {reason}", dir.display())]
+    #[error("data directory {}: this node cannot join its cluster: {reason}", dir.display())]
     #[non_exhaustive]
     Join {
-        /// The path of the data folder.
+        /// The path of the data directory.
         dir: PathBuf,
         /// What prevents it, and what the operator can do.
         reason: String,
     },
-    /// The cluster of the data folder was recovered without this node.
-    #[error("data folder {}: {reason}", dir.display())]
+    /// The cluster of the data directory was recovered without this node.
+    #[error("data directory {}: {reason}", dir.display())]
     #[non_exhaustive]
     Superseded {
-        /// The path of the data folder.
+        /// The path of the data directory.
         dir: PathBuf,
         /// The evidence, and what the operator can do.
         reason: String,

@@ -17,7 +17,7 @@ pub(crate) trait Host {
     type Log: LogStore + Send + 'static;
     type Snapshots: SnapshotStore + Send + 'static;
 
-    /// Creates the data folder if it does not exist, and locks it.
+    /// Creates the data directory if it does not exist, and locks it.
     fn lock(&self, dir: &Path) -> Result<DataDirectory<Self::Fs>, FolderError>;
 
     /// Makes the stores work in the background.

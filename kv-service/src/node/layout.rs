@@ -1,4 +1,4 @@
-//! Finds the data of a node in its data folder, which etcd and its scripts can use too.
+//! Finds the data of a node in its data directory, which etcd and its scripts can use too.
 //!
 //! ```text
 //! flat     DIR/LOCK, log/, snap/, …     see `node::data_dir`
@@ -7,11 +7,11 @@
 //!          DIR/member/snap              a plain file
 //!          DIR/member/wal/….wal         a plain text, from the time at which the node has its identity
 //! ```
-//! Scripts reset a member by deleting `member`, and test `member/wal` to learn whether it has data. So a new folder of
-//! `kvd etcd` is nested. No folder changes its layout.
+//! Scripts reset a member by deleting `member`, and test `member/wal` to learn whether it has data. So a new directory of
+//! `kvd etcd` is nested. No directory changes its layout.
 //!
-//! Invariant (etcd fails here): etcd needs the folders `member` and `member/snap`. A plain file in their place ends it
-//! before it writes anything. Older releases take `member/snap` for the data of etcd, and refuse the folder.
+//! Invariant (etcd fails here): etcd needs the directories `member` and `member/snap`. A plain file in their place ends it
+//! before it writes anything. Older releases take `member/snap` for the data of etcd, and refuse the directory.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -35,7 +35,7 @@ const ETCD_SNAPSHOTS: &str = "snap";
 const FIRST_ETCD_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 const NESTED: &str = "kvd";
 
-const NOTICE: &str = "This folder has the data of kvd. This file keeps etcd from starting here with an empty store.\n\
+const NOTICE: &str = "This directory has the data of kvd. This file keeps etcd from starting here with an empty store.\n\
     To move the data to etcd, see \"Go back to etcd\" in the manual of kvd.\n";
 
 pub(crate) fn usual_wal_dir(dir: &Path) -> PathBuf {
@@ -75,7 +75,7 @@ pub(crate) fn unused_old_path(dir: &Path, name: &str) -> PathBuf {
         .expect("a directory has fewer files than there are numbers")
 }
 
-/// What a data folder contains.
+/// What a data directory contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contents {
     Nothing,
@@ -84,7 +84,7 @@ pub(crate) enum Contents {
     Etcd,
     /// The data of `kvd`, and other data of `kvd` or of etcd.
     Several,
-    /// The path names the folder `member` of a data folder.
+    /// The path names the directory `member` of a data directory.
     Member,
 }
 
@@ -106,20 +106,22 @@ impl Contents {
         }
     }
 
-    /// Why no node can use the folder `dir` as it is.
+    /// Why no node can use the directory `dir` as it is.
     pub(crate) fn objection(self, dir: &Path) -> Option<String> {
         let problem = match self {
             Self::Nothing | Self::Flat | Self::Nested => return None,
             Self::Etcd => {
                 "contains the data of etcd. To take it over, start kvd etcd with the flags of etcd. Otherwise, choose \
-                 another folder, or move its folder member away"
+                 another directory, or move its directory member away"
             }
             Self::Several => {
-                "contains the data of kvd, and in its folder member also the data of etcd or of another node. If etcdutl \
-                 has restored that data, move all other files away, and member/kvd too. Otherwise, move the folders in \
+                "contains the data of kvd, and in its directory member also the data of etcd or of another node. If etcdutl \
+                 has restored that data, move all other files away, and member/kvd too. Otherwise, move the directories in \
                  member away, except for kvd"
             }
-            Self::Member => "is the folder member, with the data of etcd or of kvd: name the folder above it",
+            Self::Member => {
+                "is the directory member, with the data of etcd or of kvd: name the directory above it"
+            }
         };
         Some(format!("{} {problem}", dir.display()))
     }
@@ -129,14 +131,14 @@ fn is_nested(member: &Path) -> bool {
     member.join(NESTED).is_dir() || member.join(ETCD_SNAPSHOTS).is_file()
 }
 
-/// Beside etcd's data, a folder `log` can have other files, so only the lock file shows that it is ours.
+/// Beside etcd's data, a directory `log` can have other files, so only the lock file shows that it is ours.
 fn is_flat(dir: &Path) -> bool {
     let member = dir.join(MEMBER);
     let has_data = dir.join(LOG).is_dir() || dir.join(SNAPSHOTS).is_dir();
     member.is_file() || (has_data && (dir.join(LOCK).exists() || !member.exists()))
 }
 
-/// The folder with the log and the snapshots of the node in `dir`.
+/// The directory with the log and the snapshots of the node in `dir`.
 pub(crate) fn data(dir: &Path) -> PathBuf {
     let member = dir.join(MEMBER);
     if is_nested(&member) && !is_flat(dir) { member.join(NESTED) } else { dir.to_owned() }
@@ -148,7 +150,7 @@ pub(crate) fn root(data: &Path) -> &Path {
     above.unwrap_or(data)
 }
 
-/// Gives a folder without data the nested layout. Locking the data makes the new folders durable.
+/// Gives a directory without data the nested layout. Locking the data makes the new directories durable.
 pub(crate) fn nest(dir: &Path) -> io::Result<()> {
     let member = dir.join(MEMBER);
     fs::create_dir_all(&member)?;
@@ -182,7 +184,7 @@ fn add_notice(path: &Path) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Paths that end with a slash are folders.
+    /// Paths that end with a slash are directories.
     fn found(paths: &str) -> (Contents, String) {
         let dir = tempfile::tempdir().unwrap();
         for path in paths.split_whitespace() {

@@ -1,4 +1,4 @@
-//! What each node of a cluster needs, whatever its state machine is: the data folder, the decision at the start, the
+//! What each node of a cluster needs, whatever its state machine is: the data directory, the decision at the start, the
 //! calls between nodes, and the changes of the members. `kvd` and the library in `replica` both build on it.
 
 #![cfg_attr(

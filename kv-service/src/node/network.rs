@@ -119,7 +119,7 @@ impl Network {
     }
 }
 
-/// The identity of a tool that asks other nodes. The id of its folder could belong to a running original.
+/// The identity of a tool that asks other nodes. The id of its directory could belong to a running original.
 pub(crate) fn anonymous(name: &str) -> Local {
     let node_id = NodeId::new(u64::MAX).expect("not zero");
     let (peer_address, client_address, cluster_id, join) = Default::default();

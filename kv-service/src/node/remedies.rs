@@ -1,13 +1,13 @@
 //! Remedies for the operator of a node. Several error messages contain these texts.
 
-/// The remedy for a missing data folder. Restoring an older copy of the folder is dangerous: the
+/// The remedy for a missing data directory. Restoring an older copy of the directory is dangerous: the
 /// node could vote twice in one term, and would lack entries that it has acknowledged. The error
 /// messages of `raft-log` contain the same warning for a damaged log.
 pub(crate) const PUT_BACK: &str = "\
-    put back this folder in its latest state, never an older copy: an older copy lacks votes and acknowledged writes. \
+    put back this directory in its latest state, never an older copy: an older copy lacks votes and acknowledged writes. \
     Otherwise,";
 
-/// The remedy for a data folder that cannot be restored.
+/// The remedy for a data directory that cannot be restored.
 const REPLACE: &str = "\
     if a majority of the members is up, move the data aside, start this node with the same options and --join-existing, \
     and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
@@ -33,7 +33,7 @@ pub(crate) struct RemedyTexts {
     pub(crate) add: &'static str,
     /// The steps for a new node.
     pub(crate) add_new: &'static str,
-    /// The steps for a member that has lost its folder.
+    /// The steps for a member that has lost its directory.
     pub(crate) replace: &'static str,
     /// The steps for a member of a cluster that was recovered without it.
     pub(crate) rejoin: &'static str,
@@ -57,7 +57,7 @@ impl RemedyTexts {
         replace: REPLACE,
         rejoin: "move the data aside, start the node with --join-existing and with the recovered node in \
                  --join, and add it with kvctl member add",
-        add_again: "add it again with kvctl member add (its data folder may stay or be emptied)",
+        add_again: "add it again with kvctl member add (its data directory may stay or be emptied)",
         update: "kvctl member add",
         create_at_once: "start this node once with --create-at-once",
     };
@@ -74,8 +74,8 @@ impl RemedyTexts {
         replace: "if a majority of the members is up, move the data aside, run etcdctl member remove and etcdctl member add, \
                   and start this node with the printed variables. If a majority is permanently lost, see kvd recover --help",
         rejoin: "run etcdctl member add at the recovered node, and start the node with the printed variables \
-                 and an empty data folder",
-        add_again: "run etcdctl member add, and start it with the printed variables and an empty data folder",
+                 and an empty data directory",
+        add_again: "run etcdctl member add, and start it with the printed variables and an empty data directory",
         update: "etcdctl member update",
         create_at_once: "start this node once with the variable KV_CREATE_AT_ONCE=true",
     };
@@ -90,7 +90,7 @@ impl RemedyTexts {
         add: "add_member",
         add_new: "call add_member",
         replace: "call replace_member on a member",
-        rejoin: "start the replica with an empty folder and with only the recovered replica in its list, and \
+        rejoin: "start the replica with an empty directory and with only the recovered replica in its list, and \
                  call add_member",
         add_again: "call add_member on a member",
         update: "add_member",

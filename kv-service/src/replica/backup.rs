@@ -96,15 +96,15 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
-/// Creates the folder of a replica from a backup. The replica is the only member of a new cluster. Start it as usual,
-/// start the others with empty folders, and [add](Replica::add_member) them.
+/// Creates the directory of a replica from a backup. The replica is the only member of a new cluster. Start it as usual,
+/// start the others with empty directories, and [add](Replica::add_member) them.
 ///
 /// If the state is in a database, the replica's first start replaces that database's contents with the backup.
 ///
 /// Only the first of [`Options::replicas`] can be restored, because each restore creates a cluster of its own.
 ///
 /// # Errors
-/// [`BackupError`], also if the folder has data, or a listed replica belongs to a cluster.
+/// [`BackupError`], also if the directory has data, or a listed replica belongs to a cluster.
 pub async fn restore_backup(
     path: impl AsRef<Path>,
     options: &Options,
@@ -113,13 +113,13 @@ pub async fn restore_backup(
     let address = options.address.to_string();
     if let Some(first) = options.replicas.first().filter(|first| **first != address) {
         return Err(BackupError::Refused(format!(
-            "restore only the first listed replica, {first}. Start this one with an empty folder, and call add_member there"
+            "restore only the first listed replica, {first}. Start this one with an empty directory, and call add_member there"
         )));
     }
     let running = recovery::running(options.replicas.iter(), extra).await.map_err(BackupError::Refused)?;
     if let Some((address, _)) = running.iter().find(|(_, other)| other.cluster_id.is_some()) {
         return Err(BackupError::Refused(format!(
-            "the replica at {address} belongs to a cluster: stop it, and move its folder away"
+            "the replica at {address} belongs to a cluster: stop it, and move its directory away"
         )));
     }
     let path = path.as_ref().to_owned();

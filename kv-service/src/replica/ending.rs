@@ -1,4 +1,4 @@
-//! Learns why the node of a replica has ended, and when its port and its folder are free.
+//! Learns why the node of a replica has ended, and when its port and its directory are free.
 
 use std::any::Any;
 use std::io;

@@ -95,7 +95,7 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
         )
     } else if !raft.may_vote {
         ProblemKind::CorruptStorage.with(
-            "this replica has lost entries, and never votes again: start it with an empty folder, and call replace_member",
+            "this replica has lost entries, and never votes again: start it with an empty directory, and call replace_member",
         )
     } else if let Some(index) = raft.first_hole {
         ProblemKind::CorruptStorage.with(format!(
@@ -195,7 +195,7 @@ impl<M: StateMachine> Replica<M> {
         }
         if own.peer_address != self.local.peer_address {
             return Some(ProblemKind::NoLeader.with(format!(
-                "no leader, and the folder belongs to the member at {}: use that address, or list the current \
+                "no leader, and the directory belongs to the member at {}: use that address, or list the current \
                  addresses of the other replicas",
                 own.peer_address
             )));

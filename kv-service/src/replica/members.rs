@@ -48,7 +48,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Adds the replica that runs at `address`, and returns when it votes. Start that replica with an empty
-    /// folder, and with a list of replicas that does not contain its own address.
+    /// directory, and with a list of replicas that does not contain its own address.
     ///
     /// # Errors
     /// [`MemberError`] states whether the members may have changed.
@@ -68,7 +68,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Replaces the member with this name by the replica that runs at `address`. Use it after a member has lost
-    /// its folder: the replica with the empty folder is a new node, even under the old name and address. It
+    /// its directory: the replica with the empty directory is a new node, even under the old name and address. It
     /// replaces a learner as a learner.
     ///
     /// # Errors
@@ -116,7 +116,7 @@ impl<M: StateMachine> Replica<M> {
         let (id, name) = (new.id, new.name.clone());
         if members.member_named(&name).is_some_and(|member| member.id != id && Some(member.id) != old) {
             let reason = format!(
-                "{name} is the name of another member; if it has lost its folder, use replace_member"
+                "{name} is the name of another member; if it has lost its directory, use replace_member"
             );
             return Err(MemberError::Refused(reason));
         }
@@ -182,7 +182,7 @@ impl<M: StateMachine> Replica<M> {
         };
         if new.cluster_id.is_some_and(|theirs| Some(theirs) != cluster_id) {
             return Err(MemberError::Refused(format!(
-                "the replica at {address} belongs to another cluster; start it with an empty folder, and with a list \
+                "the replica at {address} belongs to another cluster; start it with an empty directory, and with a list \
                  of replicas that does not contain its own address"
             )));
         }

@@ -1,4 +1,4 @@
-//! Runs a replica of any state machine. The replica opens a data folder, connects to the other
+//! Runs a replica of any state machine. The replica opens a data directory, connects to the other
 //! replicas, and creates a cluster with them.
 //!
 //! `kvd` is such a replica with a server for clients. For your own application, implement
@@ -120,7 +120,7 @@ use versions::Versions;
 /// A running replica. Its methods take `&self`, so tasks can share it in an `Arc`.
 ///
 /// If the program drops this value, the replica stops like a killed process, and loses no acknowledged
-/// command. Call [`stop`](Self::stop) before you start another replica in the same folder.
+/// command. Call [`stop`](Self::stop) before you start another replica in the same directory.
 pub struct Replica<M: StateMachine> {
     proposer: Proposer<M>,
     ending: Ending,
@@ -140,7 +140,7 @@ pub struct Replica<M: StateMachine> {
     callers: calls::Server,
     /// The tasks that join the cluster, check the disk and compare the states. They end when this field is dropped.
     tasks: JoinSet<()>,
-    /// Holds the lock of the data folder. This field is the last one, so it is dropped after all others.
+    /// Holds the lock of the data directory. This field is the last one, so it is dropped after all others.
     directory: Arc<DataDirectory>,
 }
 
@@ -161,8 +161,8 @@ impl<A: Application> Replica<Simple<A>> {
     /// replicas. Returns before the cluster has a leader.
     ///
     /// # Errors
-    /// [`StartError`] if the folder or the address cannot be used, or if the types of the program would misread the
-    /// data. A failed start can create or repair the folder, but changes nothing else in it.
+    /// [`StartError`] if the directory or the address cannot be used, or if the types of the program would misread the
+    /// data. A failed start can create or repair the directory, but changes nothing else in it.
     pub async fn start(options: Options, application: A) -> Result<Self, StartError> {
         Self::start_with(options, Simple(application)).await
     }
@@ -349,7 +349,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Stops the replica. A leader first transfers its leadership, so the others need not wait for a timeout.
-    /// When the call returns, the port and the folder are free.
+    /// When the call returns, the port and the directory are free.
     ///
     /// # Errors
     /// [`Halt`] if the replica had already stopped, to protect the safety of Raft, or after a panic of an

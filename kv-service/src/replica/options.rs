@@ -19,7 +19,7 @@ use crate::node::network::Network;
 /// The options of a [`Replica`](super::Replica). [`ExtraOptions`] has further ones.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The folder for the log and the snapshots. Each replica needs its own folder.
+    /// The directory for the log and the snapshots. Each replica needs its own directory.
     pub dir: PathBuf,
     /// The name of the replica, which must be unique in the cluster. The function
     /// [`new`](Self::new) uses the address as the name.
@@ -54,7 +54,7 @@ impl Options {
         }
     }
 
-    /// Creates the options of `count` replicas on this machine, for a test. Each one gets a folder in `dir`, and a
+    /// Creates the options of `count` replicas on this machine, for a test. Each one gets a directory in `dir`, and a
     /// loopback port. Linux gives that port to no other program within a minute.
     ///
     /// # Errors

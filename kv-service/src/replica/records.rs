@@ -13,7 +13,7 @@ use crate::node::data_dir::{SideFiles, SmallFile};
 pub(super) struct RecordFile {
     files: SideFiles,
     name: SmallFile,
-    /// Whether the replica still owns the folder. The lock is held during each write.
+    /// Whether the replica still owns the directory. The lock is held during each write.
     is_open: Arc<Mutex<bool>>,
 }
 

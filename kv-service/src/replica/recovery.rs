@@ -27,7 +27,7 @@ const TWIN_CHECK: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
-    /// The folder cannot be used, for example because its replica runs.
+    /// The directory cannot be used, for example because its replica runs.
     #[error(transparent)]
     Folder(#[from] FolderError),
     /// Nothing has changed. The text names the cause, and what to do.
@@ -38,7 +38,7 @@ pub enum RecoverError {
     Write(#[source] StoreError),
 }
 
-/// A stopped replica that can continue as the only member of a new cluster. It keeps the folder locked.
+/// A stopped replica that can continue as the only member of a new cluster. It keeps the directory locked.
 ///
 /// Commands that only the lost members have stored are lost, even acknowledged ones. If a majority can still be
 /// started, do that instead. If several replicas survive, recover the one with the latest [`Report::last`].
@@ -50,7 +50,7 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Reads the folder of a stopped replica, and checks that no other member of its cluster runs. It changes only what
+    /// Reads the directory of a stopped replica, and checks that no other member of its cluster runs. It changes only what
     /// a start would repair too.
     ///
     /// # Errors
@@ -58,7 +58,7 @@ impl Survivor {
     pub async fn examine(options: &Options, extra: &ExtraOptions) -> Result<Self, RecoverError> {
         let dir = options.dir.display();
         if DataDirectory::identify(&StdFs, &options.dir)?.is_none() {
-            return Err(RecoverError::Refused(format!("{dir} has no replica; correct the folder")));
+            return Err(RecoverError::Refused(format!("{dir} has no replica; correct the directory")));
         }
         let directory = DataDirectory::lock(&options.dir)?;
         let (sinks, errors) = error_sinks();
@@ -85,7 +85,7 @@ impl Survivor {
         for (address, other) in running(addresses, extra).await.map_err(RecoverError::Refused)? {
             if old_cluster.is_some_and(|old| other.statements.contains(&Statement::Ancestor(old))) {
                 return Err(RecoverError::Refused(format!(
-                    "the replica at {address} was already recovered: move this folder aside, and add this replica there"
+                    "the replica at {address} was already recovered: move this directory aside, and add this replica there"
                 )));
             }
             if other.cluster_id.is_some() && other.cluster_id == *old_cluster {
@@ -104,7 +104,7 @@ impl Survivor {
         &self.recovery.report
     }
 
-    /// Durably makes the replica the only member of a new cluster. Start it as before, and add the others with empty folders.
+    /// Durably makes the replica the only member of a new cluster. Start it as before, and add the others with empty directories.
     ///
     /// # Errors
     /// [`RecoverError`] if the disk fails.
@@ -183,7 +183,7 @@ pub(super) async fn watch_for_twins(connector: Arc<dyn Connector>, local: Local,
             }) {
                 found = Some(format!(
                     "the replica at {address} was recovered too, so two clusters accept commands: stop one of them, move \
-                     its folder aside, and add it to the other"
+                     its directory aside, and add it to the other"
                 ));
             }
         }

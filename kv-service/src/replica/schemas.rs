@@ -1,6 +1,6 @@
-//! Compares the shapes of the application's types with those in the folder and those of the other members.
+//! Compares the shapes of the application's types with those in the directory and those of the other members.
 //!
-//! The folder has the shapes with which its data was written, and the last known shapes of each member. So a command
+//! The directory has the shapes with which its data was written, and the last known shapes of each member. So a command
 //! is also checked against a member that is down. The check decides nothing in the log, and needs no cluster version.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,12 +55,12 @@ pub(super) type ByVersion = BTreeMap<u32, Shapes>;
 /// The content of the file. The order of the fields is fixed.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Recorded {
-    /// The shapes of each program that has run in this folder, by its version.
+    /// The shapes of each program that has run in this directory, by its version.
     own: ByVersion,
     members: BTreeMap<NodeId, ByVersion>,
 }
 
-/// Records the shapes of the data in a restored folder.
+/// Records the shapes of the data in a restored directory.
 pub(super) fn record_in(files: &SideFiles, own: ByVersion) {
     files.store(SmallFile::Types, &Recorded { own, members: BTreeMap::new() });
 }
@@ -125,7 +125,7 @@ impl Schemas {
         versions.into_iter().filter_map(shapes).collect()
     }
 
-    /// Fails if the program misreads the data in the folder. The configurations are those of the newest snapshot and of
+    /// Fails if the program misreads the data in the directory. The configurations are those of the newest snapshot and of
     /// the end of the log.
     pub(super) async fn check_directory(
         &self,
@@ -183,7 +183,7 @@ impl Schemas {
         if *written == *own {
             return Ok(());
         }
-        // A member that has never told its shapes probably runs the program that this folder had.
+        // A member that has never told its shapes probably runs the program that this directory had.
         for member in members.members() {
             state
                 .recorded

@@ -190,7 +190,7 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
         self
     }
 
-    /// Sets the file for the chart of a failed run. The default is a file in the temporary folder.
+    /// Sets the file for the chart of a failed run. The default is a file in the temporary directory.
     pub fn chart(mut self, path: impl Into<PathBuf>) -> Self {
         self.chart = Some(path.into());
         self

@@ -1,4 +1,4 @@
-//! Opens the folder of a replica, and starts its node and its tasks.
+//! Opens the directory of a replica, and starts its node and its tasks.
 
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -207,7 +207,7 @@ struct Prepared {
     schemas: Arc<Schemas>,
 }
 
-/// Binds the port, and then opens and checks the folder.
+/// Binds the port, and then opens and checks the directory.
 async fn prepare(
     options: Options,
     extra: &ExtraOptions,

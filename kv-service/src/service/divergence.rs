@@ -85,7 +85,7 @@ impl Service {
         Some(format!(
             "this node and the majority have different data after entry {index}, so it serves no keys (alarm CORRUPT). \
              It keeps its data, which can have writes that the others lack. To replace it, stop it, keep a copy of its \
-             folder, and then: {}",
+             directory, and then: {}",
             self.parts.profile.words().replace
         ))
     }

@@ -106,7 +106,7 @@ impl Service {
     }
 
     /// Whether another cluster expects one of its members at the address of this node. Either this node has lost its
-    /// folder and has created a second cluster, or the other cluster has an outdated address. The node cannot tell
+    /// directory and has created a second cluster, or the other cluster has an outdated address. The node cannot tell
     /// which, so it keeps serving.
     fn foreign_callers(&self) -> Option<String> {
         let ForeignCaller { caller, cluster_id, expected, at, .. } =
@@ -115,7 +115,7 @@ impl Service {
             self.cluster_id().filter(|own| *own != cluster_id && at.elapsed() < FOREIGN_CALLER_TIMEOUT)?;
         Some(format!(
             "this node serves cluster {own}, but {caller} of cluster {cluster_id} expects its member {expected} at this \
-             address. If this node was that member and has lost its data folder, its clients now use a second cluster: \
+             address. If this node was that member and has lost its data directory, its clients now use a second cluster: \
              stop it, and {}. Otherwise, stop the other cluster, or correct its members",
             self.parts.profile.words().replace
         ))
@@ -130,7 +130,7 @@ impl Service {
             let known = members.as_ref().and_then(|members| members.member(member));
             let name = known.map_or_else(|| member.to_string(), |known| known.name.clone());
             format!(
-                "the node at {address} is refused, because it has called with a copy of the data folder of member {name} at \
+                "the node at {address} is refused, because it has called with a copy of the data directory of member {name} at \
                  {original}: stop the copy, and this report ends a minute later. To move the member there, shut down \
                  both cleanly, and replace the copy with the member's data directory. If the copy is up to date, stop the old \
                  process instead, and run {} with that address. Without a leader, stop this node, remove {}, and start it again",

@@ -145,7 +145,7 @@ pub(crate) struct Parts {
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) log: Arc<LogStats>,
     pub(crate) traffic: Arc<Statistics>,
-    /// The data folder.
+    /// The data directory.
     pub(crate) dir: PathBuf,
     pub(crate) files: SideFiles,
     /// The ids of the clusters to which this node belonged before `kvd recover`.

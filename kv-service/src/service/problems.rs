@@ -68,7 +68,7 @@ fn storage_problem(raft: &raft_core::Status, words: &RemedyTexts) -> Option<Prob
         ));
     }
     let stuck = "its disk is full, or has not responded for an election timeout: the node cannot lead until the disk \
-        works. Run df -h on its data folder, and add space or check the disk";
+        works. Run df -h on its data directory, and add space or check the disk";
     (raft.disk_is_full || raft.disk_hangs).then(|| ProblemKind::DiskStuck.with(stuck))
 }
 

@@ -136,7 +136,7 @@ impl Detector {
             // A leader is in contact, but the configuration does not list this node. Either the node is still
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
             (true, None, Some(_)) => so_far,
-            // Scripts empty the folder of a removed member, so another node must confirm the removal.
+            // Scripts empty the directory of a removed member, so another node must confirm the removal.
             (false, None, _) => match configuration.filter(|_| self.service.parts.profile.is_like_etcd) {
                 Some(configuration) => match self.inquire(configuration, observation).await {
                     Some(Verdict::Removal(removal)) => Some(removal),

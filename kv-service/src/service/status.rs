@@ -305,7 +305,7 @@ const fn member_role(role: configuration::MemberRole) -> MemberRole {
     }
 }
 
-/// Returns the size and the free space of the file system that contains the data folder.
+/// Returns the size and the free space of the file system that contains the data directory.
 fn disk(dir: &Path) -> DiskStatus {
     let measured = rustix::fs::statvfs(dir);
     measured.map_or(DiskStatus::default(), |disk| DiskStatus {

@@ -111,7 +111,7 @@ impl WallClock {
     pub(crate) fn compare(&self, agrees: bool, is_known: bool) {
         let (mut state, now) = self.read();
         match (state.step, agrees, state.verdict) {
-            // The step has corrected the clock. In other cases, agreement proves nothing: a folder on a local disk has
+            // The step has corrected the clock. In other cases, agreement proves nothing: a directory on a local disk has
             // the same clock as the node.
             (Some((offset, _)), true, Verdict::Contradicted { .. } | Verdict::Skewed) => {
                 state.accept(offset, Verdict::Confirmed);
@@ -195,7 +195,7 @@ mod tests {
     async fn a_step_gives_no_time_until_it_ends_or_has_lasted() {
         let (clock, start) = clock(HOUR);
         start.store(2 * HOUR, Ordering::Relaxed);
-        // A local folder agrees with each step.
+        // A local directory agrees with each step.
         clock.compare(true, false);
         assert_eq!((clock.now_ms(), clock.steady_ms()), (None, Some(HOUR)));
         start.store(HOUR, Ordering::Relaxed);

@@ -35,7 +35,7 @@ pub enum InspectError {
     /// The files of the snapshots cannot be read.
     #[error("snapshots: {0}")]
     Snapshots(#[from] raft_snapshot::FsError),
-    /// The data folder cannot be listed, or has a newer format.
+    /// The data directory cannot be listed, or has a newer format.
     #[error(transparent)]
     Folder(#[from] FolderError),
     /// The snapshot does not fit into the memory that the container has left.
@@ -54,7 +54,7 @@ impl InspectError {
     }
 }
 
-/// Whether a node is using the data folder now.
+/// Whether a node is using the data directory now.
 ///
 /// # Errors
 /// The lock file cannot be read, for example because the user has no permission.
@@ -62,7 +62,7 @@ pub fn is_in_use(dir: &Path) -> io::Result<bool> {
     DataDirectory::is_in_use(&layout::data(dir))
 }
 
-/// Returns the path of the folder `name` in the data folder `dir`, unless `dir` has a newer format.
+/// Returns the path of the directory `name` in the data directory `dir`, unless `dir` has a newer format.
 fn readable(dir: &Path, name: &str) -> Result<PathBuf, InspectError> {
     let data = layout::data(dir);
     stated_formats(&StdFs, &data)?;

@@ -1,7 +1,7 @@
 //! The command `kvd recover` creates a new cluster from one surviving node after a majority is
 //! permanently lost. The module [`raft_core::lone_survivor`] explains the consequences.
 //!
-//! The node must not be running, and the command locks its folder. Opening the folder repairs the effects of
+//! The node must not be running, and the command locks its directory. Opening the directory repairs the effects of
 //! a crash, as at a normal start. The command writes nothing else before the operator has read the report and
 //! confirmed the recovery. After the confirmation, one durable write makes the node the only member of a new
 //! cluster. If a crash interrupts this write, the operator can repeat the recovery. A partly recovered node
@@ -36,7 +36,7 @@ use crate::node::network::Network;
 use crate::store::MAX_COUNTED;
 use crate::store::wall_clock::system_ms;
 
-/// A node that can continue as the only member of a new cluster, with its locked data folder.
+/// A node that can continue as the only member of a new cluster, with its locked data directory.
 pub struct Survivor {
     examined: Examined<StdFs>,
     directory: DataDirectory,
@@ -45,7 +45,7 @@ pub struct Survivor {
     written_ms: u64,
 }
 
-/// Returns the newest time of the files in a folder, or 0.
+/// Returns the newest time of the files in a directory, or 0.
 fn last_write_ms(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     let times =
@@ -57,11 +57,11 @@ impl Survivor {
     /// Examines the node in `dir`, which must not be running.
     ///
     /// # Errors
-    /// [`RecoverError`] if the node cannot be recovered. The folder is unchanged, except for
+    /// [`RecoverError`] if the node cannot be recovered. The directory is unchanged, except for
     /// repairs that a normal start would make too.
     pub fn examine(dir: &Path) -> Result<Self, RecoverError> {
         let dir = &layout::data(dir);
-        // This check comes before the lock, so that the program creates no lock file in a folder
+        // This check comes before the lock, so that the program creates no lock file in a directory
         // that contains no node.
         if DataDirectory::identify(&StdFs, dir)?.is_none() {
             return Err(RecoverError::NoNode { path: dir.to_owned() });
@@ -176,7 +176,7 @@ impl fmt::Display for Prospect<'_> {
              * The {} entries that are not known to be committed become final. Some of them may never have been committed, and \
              their clients may have been told that they were not applied.\n\
              * The revision jumps forward, the history is removed, and users must log in again. Watches are cancelled.\n\
-             * The dropped members can never return with their current data folders.\n\n\
+             * The dropped members can never return with their current data directories.\n\n\
              If a majority of the members can still be started, do that instead. If another member survives, run this command \
              there too without confirming it, and continue with the member that has the later last entry (compare terms first).\n\
              Make sure that the dropped members do not run, and move their data aside before they start again.",
@@ -197,7 +197,7 @@ impl Outlook<'_> {
         format!(
             "Done: {} is the only voter of cluster {new_cluster} (entry {configuration}). Start it as before. If its peer \
              URL has changed, run etcdctl member update. Then add the other nodes, one at a time: run etcdctl member add, \
-             and start the node with the printed variables and an empty data folder.",
+             and start the node with the printed variables and an empty data directory.",
             printable(&survivor.name)
         )
     }

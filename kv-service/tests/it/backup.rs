@@ -74,7 +74,7 @@ async fn a_new_cluster_continues_from_a_backup() {
     assert!(matches!(missed, Err(Error::NotApplied(Cause::Refused(_)))), "{missed:?}");
     client.put("key/000", "new").await.unwrap();
 
-    // The other nodes join with empty folders.
+    // The other nodes join with empty directories.
     for at in [1, 2] {
         fs::remove_dir_all(&cluster.nodes[at].dir).unwrap();
         cluster.nodes[at].start();

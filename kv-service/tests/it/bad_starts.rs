@@ -1,5 +1,5 @@
 //! Tests cases in which `kvd` must refuse to start. `kvd` must print the reason, and must not
-//! change the data folder.
+//! change the data directory.
 
 use std::fs;
 use std::net::TcpListener;
@@ -26,13 +26,13 @@ fn run(mut command: Command) -> (Option<i32>, String) {
 }
 
 /// Starts a node that must refuse to start, and returns its output. Fails if the start changes the
-/// data folder.
+/// data directory.
 #[track_caller]
 pub(crate) fn refused(node: &Node) -> String {
     let before = node.dir.is_dir().then(|| contents(&node.dir));
     let (code, said) = run(node.command());
     assert_eq!(code, Some(1), "{said}");
-    assert_eq!(before, node.dir.is_dir().then(|| contents(&node.dir)), "the folder has changed: {said}");
+    assert_eq!(before, node.dir.is_dir().then(|| contents(&node.dir)), "the directory has changed: {said}");
     said
 }
 
@@ -91,7 +91,7 @@ async fn a_directory_below_a_file_prevents_the_start() {
     let file = cluster.scratch().join("file");
     touch(&file);
     cluster.nodes[0].dir = file.join("data");
-    says(&refused(&cluster.nodes[0]), &["data folder", "--dir"]);
+    says(&refused(&cluster.nodes[0]), &["data directory", "--dir"]);
     assert!(file.is_file());
 }
 
@@ -137,7 +137,7 @@ async fn a_directory_in_use_prevents_a_second_start() {
 async fn the_directory_of_another_member_prevents_the_start() {
     let mut cluster = Cluster::start(3);
     cluster.leader().await;
-    // A folder knows the name of its member only after it has received the configuration.
+    // A directory knows the name of its member only after it has received the configuration.
     cluster.settle().await;
     for at in [0, 1] {
         assert!(cluster.nodes[at].terminate().await.success());

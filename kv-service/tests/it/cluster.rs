@@ -29,9 +29,9 @@ impl Cluster {
         cluster
     }
 
-    /// Prepares `count` nodes in a temporary folder, without starting them.
+    /// Prepares `count` nodes in a temporary directory, without starting them.
     pub(crate) fn plan(count: usize, flags: &[&str]) -> Self {
-        let dir = tempfile::tempdir().expect("a folder for the test");
+        let dir = tempfile::tempdir().expect("a directory for the test");
         let mut cluster =
             Self::new(kvd().env("KV_LOG_SEGMENT", "1MiB"), dir.path(), &free_addresses(2 * count), flags);
         cluster.temporary = Some(dir);
@@ -64,7 +64,7 @@ impl Cluster {
 }
 
 impl Node {
-    /// Makes the next start of the node use the flags in `command_line`. The node keeps its own data folder.
+    /// Makes the next start of the node use the flags in `command_line`. The node keeps its own data directory.
     pub(crate) fn run_instead(&mut self, command_line: &str) {
         let words: Vec<_> = command_line.split(' ').collect();
         let told = |flag: &str| words[words.iter().position(|word| *word == flag).expect("the flag") + 1];
@@ -100,10 +100,10 @@ impl Node {
         self.join = join.to_owned();
     }
 
-    /// Kills the node and removes its data folder.
+    /// Kills the node and removes its data directory.
     pub(crate) fn wipe(&mut self) {
         self.kill();
-        fs::remove_dir_all(&self.dir).expect("a folder of the test");
+        fs::remove_dir_all(&self.dir).expect("a directory of the test");
     }
 
     pub(crate) fn start(&mut self) {
@@ -196,7 +196,7 @@ pub(crate) fn kvd() -> Command {
     command
 }
 
-/// Creates the command `kvctl`. The program is in the same folder as `kvd`, or at the path in
+/// Creates the command `kvctl`. The program is in the same directory as `kvd`, or at the path in
 /// `KVCTL`.
 pub(crate) fn kvctl() -> Command {
     let beside = || Path::new(env!("CARGO_BIN_EXE_kvd")).with_file_name("kvctl");
@@ -215,5 +215,5 @@ pub(crate) fn number(variable: &str, usual: u64) -> u64 {
 }
 
 pub(crate) fn touch(path: &Path) {
-    File::create(path).expect("a file in the test's folder");
+    File::create(path).expect("a file in the test's directory");
 }

@@ -35,10 +35,10 @@ fn restore(cluster: &Cluster, target: &str, moment: &[&str]) -> (Node, Said) {
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("the folder of a test")
+    path.to_str().expect("the directory of a test")
 }
 
-/// Plans a cluster with a target in its own folder.
+/// Plans a cluster with a target in its own directory.
 fn with_directory(count: usize, flags: &[&str]) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::plan(count, flags);
     let target = cluster.scratch().join("target");
@@ -46,7 +46,7 @@ fn with_directory(count: usize, flags: &[&str]) -> (Cluster, PathBuf) {
     (cluster, target)
 }
 
-/// The files two folders below the target, in the order of their names.
+/// The files two directories below the target, in the order of their names.
 fn objects(target: &Path, suffix: &str) -> Vec<PathBuf> {
     let below = |directory: PathBuf| {
         fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
@@ -186,7 +186,7 @@ async fn an_absent_or_emptied_target_is_reported_and_filled_again() {
     // A rename is atomic, whereas a recursive delete fails if the node creates a file meanwhile.
     fs::rename(&target, target.with_file_name("unmounted")).unwrap();
     assert!(fails(&cluster.nodes[0], true).await.contains(text(&target)));
-    // A restart must not hide the absent disk behind a new folder.
+    // A restart must not hide the absent disk behind a new directory.
     cluster.nodes[0].restart_with(&[]);
     let revision = cluster.client().put("key", "value").await.unwrap().revision;
     assert!(fails(&cluster.nodes[0], true).await.contains("No such file"));
@@ -220,7 +220,10 @@ async fn a_full_target_stops_no_write_even_on_the_disk_of_the_data() {
             revision = client.put("key", vec![7; 256 << 10]).await.unwrap().revision;
         }
         let note = fails(&cluster.nodes[0], true).await;
-        assert!(note.contains(if is_shared { "the data folder on that disk" } else { "No space" }), "{note}");
+        assert!(
+            note.contains(if is_shared { "the data directory on that disk" } else { "No space" }),
+            "{note}"
+        );
         disk.resize(256);
         fails(&cluster.nodes[0], false).await;
         has_revision(&kvd(), text(&target), revision).await;

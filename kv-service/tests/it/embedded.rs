@@ -16,9 +16,9 @@ async fn an_embedded_node_keeps_its_data_and_its_directory_to_itself() {
     let second = Node::alone(dir.path()).await.unwrap_err();
     assert!(matches!(second, StartError::Folder(FolderError::InUse { .. })), "{second}");
 
-    // After `drop`, the node stops in the background, and then releases its data folder.
+    // After `drop`, the node stops in the background, and then releases its data directory.
     drop(node);
-    let node = eventually("the folder is free", async || Node::alone(dir.path()).await.ok()).await;
+    let node = eventually("the directory is free", async || Node::alone(dir.path()).await.ok()).await;
     assert_eq!(node.client().get("key").await.unwrap().value.unwrap().bytes, "value");
     assert!(matches!(client.get("key").await, Err(Error::NotApplied(_))), "its node has stopped");
     node.stop().await.unwrap();

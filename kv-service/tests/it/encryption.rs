@@ -17,7 +17,7 @@ use crate::cluster::{Cluster, PATIENCE, eventually, kvctl};
 use crate::http::{PAGES, calls, exchange, request};
 use crate::operator::Said;
 
-/// A folder with a certificate authority, and the certificates that the authority has signed.
+/// A directory with a certificate authority, and the certificates that the authority has signed.
 pub(crate) struct Certificates(PathBuf);
 
 impl Certificates {
@@ -150,9 +150,9 @@ async fn a_port_without_encryption_is_reported_if_other_machines_can_reach_it() 
 }
 
 fn copy(from: &Path, to: &Path) {
-    for file in fs::read_dir(from).expect("the test owns both folders") {
-        let file = file.expect("the test owns both folders");
-        fs::copy(file.path(), to.join(file.file_name())).expect("the test owns both folders");
+    for file in fs::read_dir(from).expect("the test owns both directories") {
+        let file = file.expect("the test owns both directories");
+        fs::copy(file.path(), to.join(file.file_name())).expect("the test owns both directories");
     }
 }
 

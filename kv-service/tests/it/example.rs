@@ -33,7 +33,7 @@ fn the_example_of_an_embedded_node_works() {
 pub(crate) fn program(name: &str) -> PathBuf {
     // `cargo test` builds the examples too, unless an option such as `--test` selects a single target.
     let kvd = Path::new(env!("CARGO_BIN_EXE_kvd"));
-    let example = kvd.parent().expect("a program is in a folder").join("examples").join(name);
+    let example = kvd.parent().expect("a program is in a directory").join("examples").join(name);
     assert!(example.is_file(), "build it first: cargo test -p kv-service --no-run");
     example
 }

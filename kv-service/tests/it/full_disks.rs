@@ -31,7 +31,7 @@ impl SmallDisk {
     /// Mounts a file system with a size of `mebibytes` MiB at `path`. Returns `None` if this
     /// process has no permission to mount file systems.
     pub(crate) fn mount(path: &Path, mebibytes: u64) -> Option<Self> {
-        fs::create_dir_all(path).expect("a folder of the test");
+        fs::create_dir_all(path).expect("a directory of the test");
         let size = format!("size={mebibytes}m");
         let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "tmpfs"]).arg(path).output();
         mounted.is_ok_and(|output| output.status.success()).then(|| Self(path.to_owned()))

@@ -120,9 +120,12 @@ fn a_tilde_means_the_home_directory_unless_the_path_exists() {
     }
     fs::create_dir_all(home.path().join("~/data")).unwrap();
     let (text, warning) = run(&mut command, b"", 0);
-    assert!(text.contains("dir = \"~/data\"") && warning.contains("not the home folder"), "{text}{warning}");
+    assert!(
+        text.contains("dir = \"~/data\"") && warning.contains("not the home directory"),
+        "{text}{warning}"
+    );
     let (text, _) = run(config(home.path()).arg("--dir=~"), b"", 0);
-    assert!(text.contains("dir = \"~\""), "a node can have its data in the folder itself: {text}");
+    assert!(text.contains("dir = \"~\""), "a node can have its data in the directory itself: {text}");
 }
 
 #[test]

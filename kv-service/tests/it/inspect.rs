@@ -1,4 +1,4 @@
-//! Tests `kvd inspect` with the data folders of stopped and running nodes, and with damaged files.
+//! Tests `kvd inspect` with the data directories of stopped and running nodes, and with damaged files.
 
 use std::fs;
 use std::process::Output;
@@ -32,7 +32,7 @@ impl Inspected {
     }
 }
 
-/// Runs `kvd inspect` on the data folder of a node.
+/// Runs `kvd inspect` on the data directory of a node.
 fn inspect(node: &Node, what: &str, flags: &[&str]) -> Inspected {
     let output = kvd().args(["inspect", what]).arg(&node.dir).args(flags).output();
     let Output { status, stdout, stderr } = output.expect("kvd starts");

@@ -1,4 +1,4 @@
-//! Tests data folders with damaged or missing files. If other files contain the same data, the node
+//! Tests data directories with damaged or missing files. If other files contain the same data, the node
 //! must start. It must also start if other members can send the data. Otherwise, it must refuse to start.
 
 use std::fs;
@@ -36,9 +36,9 @@ pub(crate) async fn stopped_with_snapshots() -> Cluster {
     cluster
 }
 
-/// Returns the files in a folder whose extension is `ending`, sorted by name.
+/// Returns the files in a directory whose extension is `ending`, sorted by name.
 pub(crate) fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).expect("a folder of the node");
+    let entries = fs::read_dir(directory).expect("a directory of the node");
     let paths = entries.map(|entry| entry.expect("an entry of it").path());
     let mut found: Vec<_> = paths.filter(|path| path.extension().is_some_and(|end| end == ending)).collect();
     found.sort();

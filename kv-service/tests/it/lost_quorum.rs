@@ -78,7 +78,7 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_directori
     let written = load.check(&cluster).await;
     println!("{written} tokens acknowledged");
 
-    // With its old data folder, a lost member must refuse to start, and print the commands with which it can
+    // With its old data directory, a lost member must refuse to start, and print the commands with which it can
     // join the new cluster.
     let stale = &mut cluster.nodes[others[0]];
     let expected = entries(stale);
@@ -101,7 +101,7 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_directori
 }
 
 /// The surviving node joined the cluster later, so it is missing from the `--join` lists of the initial
-/// members. If those members restarted with empty folders and their old flags, they would form a separate
+/// members. If those members restarted with empty directories and their old flags, they would form a separate
 /// cluster. The commands that `kvd recover` prints must add them to the survivor's cluster instead.
 #[tokio::test]
 async fn the_printed_commands_add_the_first_members_to_a_survivor_that_they_do_not_list() {
@@ -145,7 +145,7 @@ async fn a_recovery_is_refused_while_the_cluster_has_a_leader_unless_forced() {
     cluster.admit(learner, &["--learner"]).await.succeeds();
     cluster.client().put("key", "value").await.unwrap();
     for at in [away, learner] {
-        // A node applies only durable entries, so its folder has all members.
+        // A node applies only durable entries, so its directory has all members.
         cluster.nodes[at].has_applied("key", b"value").await;
         cluster.nodes[at].kill();
         let before = cluster.leader().await;

@@ -42,7 +42,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         change(&mut params);
         let certificate = params.self_signed(&key).expect("valid parameters");
-        let dir = tempfile::tempdir().expect("a folder for the test");
+        let dir = tempfile::tempdir().expect("a directory for the test");
         let new = Self { dir, issuer: Issuer::new(params, key), serial: Cell::new(0x80) };
         new.write("ca.crt", certificate.pem());
         new
@@ -150,7 +150,7 @@ pub(crate) fn connector(options: TlsOptions) -> TlsConnector<TcpConnector> {
     TlsConnector::new(TcpConnector, Arc::new(Tls::load_with(options).expect("valid certificates")))
 }
 
-/// Runs the program `openssl` in a folder, for the kinds of certificates that rcgen does not create.
+/// Runs the program `openssl` in a directory, for the kinds of certificates that rcgen does not create.
 pub(crate) fn openssl(dir: &Path, line: &str) {
     let output = Command::new(crate::testkit::programs::require("openssl"))
         .args(line.split_whitespace())

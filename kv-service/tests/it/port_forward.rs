@@ -74,7 +74,7 @@ async fn all_commands_work(cluster: &Cluster) {
         let doctor = through(cluster, at, "doctor --seconds 0").await;
         assert!(doctor.out.contains("port-forward") && !doctor.out.contains("not answer"), "{doctor:?}");
         assert!(status.out.contains("LEADER") && !status.out.contains("unreachable"), "{status:?}");
-        for advice in ["recover", "empty data folders", "no leader", "Start the node"] {
+        for advice in ["recover", "empty data directories", "no leader", "Start the node"] {
             assert!(!doctor.out.contains(advice) && !status.err.contains(advice), "{doctor:?} {status:?}");
         }
         let mut watch =

@@ -1,7 +1,7 @@
 //! Opens the data of earlier releases, and meets programs and data of other versions.
 //!
 //! The archives in `tests/fixtures` were written by the releases in their names, or have the format in their
-//! names. `make.sh` in that folder creates such archives. Their members have the fixed addresses `127.0.61.1` to
+//! names. `make.sh` in that directory creates such archives. Their members have the fixed addresses `127.0.61.1` to
 //! `127.0.61.3`, so one test opens them, one after the other.
 
 mod replicas;
@@ -60,7 +60,7 @@ struct Fixture {
 
 impl Fixture {
     fn unpack(name: &str) -> Self {
-        let dir = tempfile::tempdir().expect("a folder for the test");
+        let dir = tempfile::tempdir().expect("a directory for the test");
         let mut tar = Command::new("tar");
         run(tar.args(["--strip-components=1", "-xzf"]).arg(fixtures().join(name)).arg("-C").arg(dir.path()))
             .succeeds();
@@ -194,14 +194,14 @@ impl Drop for Fixture {
 }
 
 fn archives() -> Vec<String> {
-    let files = fs::read_dir(fixtures()).expect("the folder exists").flatten();
+    let files = fs::read_dir(fixtures()).expect("the directory exists").flatten();
     let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
     let names: Vec<_> = names.filter(|name| name.ends_with(".tar.gz")).collect();
     assert!(names.len() >= 40, "{names:?}");
     names
 }
 
-/// Reads a data folder, a backup file, or the last moment of a continuous backup.
+/// Reads a data directory, a backup file, or the last moment of a continuous backup.
 fn read_newest(source: &Path) -> Result<Backup, BackupError> {
     match ContinuousBackup::open(source)? {
         Some(continuous) => continuous.read(&MomentArgs::default(), &|_| {}),
@@ -235,7 +235,7 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
         }
         fixture.start();
         fixture.has_its_data().await;
-        eventually("the folder states format 3", async || fixture.has_format(3).then_some(())).await;
+        eventually("the directory states format 3", async || fixture.has_format(3).then_some(())).await;
         // After these writes, the log of an old release has entries of both formats.
         fixture.kvctl(1, "put new value").await;
         fixture.kvctl(1, "del new").await;

@@ -50,7 +50,7 @@ struct Site {
 
 impl Site {
     fn new(count: usize) -> Self {
-        Self { dir: tempfile::tempdir().expect("a temporary folder"), addresses: free_addresses(count) }
+        Self { dir: tempfile::tempdir().expect("a temporary directory"), addresses: free_addresses(count) }
     }
 
     async fn start(

@@ -20,7 +20,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// Starts a shell that stores its history in the folder `state`.
+    /// Starts a shell that stores its history in the directory `state`.
     fn open(cluster: &Cluster, state: &Path) -> Self {
         let kvctl = kvctl();
         // Without `exec`, `sh` would keep running as the parent of `kvctl`. It would also receive Ctrl-C, and

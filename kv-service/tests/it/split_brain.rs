@@ -1,4 +1,4 @@
-//! Tests the steps of an operator that could create a second cluster: recoveries, lost folders and restores.
+//! Tests the steps of an operator that could create a second cluster: recoveries, lost directories and restores.
 
 use std::collections::BTreeSet;
 use std::fs;

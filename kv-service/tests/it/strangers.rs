@@ -1,4 +1,4 @@
-//! Tests nodes that have lost their data folder. A node that restarts with an empty folder gets a new id, so
+//! Tests nodes that have lost their data directory. A node that restarts with an empty directory gets a new id, so
 //! the cluster does not recognise it as a member.
 
 use std::fs;

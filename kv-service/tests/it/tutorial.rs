@@ -18,7 +18,7 @@ fn blocks(language: &str) -> Vec<&'static str> {
     TUTORIAL.split(&*start).skip(1).filter_map(|rest| Some(rest.split_once("\n```")?.0)).collect()
 }
 
-/// Returns the folders that contain kvd and kvctl. If `cargo xtask test` has built the Debian package, the
+/// Returns the directories that contain kvd and kvctl. If `cargo xtask test` has built the Debian package, the
 /// package's files are extracted to `root`. The test does not change the packages of the machine.
 fn install(root: &Path) -> Vec<PathBuf> {
     let Some(package) = env::var_os("KVD_PACKAGE") else {
@@ -32,11 +32,11 @@ fn install(root: &Path) -> Vec<PathBuf> {
     vec![root.join("usr/bin")]
 }
 
-/// Returns the value of `PATH` with the folders `own` at its start.
+/// Returns the value of `PATH` with the directories `own` at its start.
 fn path(own: Vec<PathBuf>) -> OsString {
     let others = env::var_os("PATH").unwrap_or_default();
     let others: Vec<_> = env::split_paths(&others).collect();
-    env::join_paths(own.into_iter().chain(others)).expect("the folders contain no colon")
+    env::join_paths(own.into_iter().chain(others)).expect("the directories contain no colon")
 }
 
 #[tokio::test]

@@ -27,7 +27,7 @@ fn credentials(user: &str) -> Credentials {
 /// The arguments with which `kvctl` logs in as this user.
 pub(crate) fn login(cluster: &Cluster, user: &str) -> [String; 4] {
     let file = cluster.scratch().join(format!("{user}.password"));
-    fs::write(&file, password(user)).expect("the test owns the folder");
+    fs::write(&file, password(user)).expect("the test owns the directory");
     ["--user".to_owned(), user.to_owned(), "--password-file".to_owned(), file.display().to_string()]
 }
 

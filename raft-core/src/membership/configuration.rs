@@ -76,7 +76,7 @@ impl MemberRole {
 /// A member of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Member {
-    /// The id of the node. A node generates its id when it creates its data folder.
+    /// The id of the node. A node generates its id when it creates its data directory.
     pub id: NodeId,
     /// The role of the member.
     pub role: MemberRole,

@@ -84,7 +84,7 @@ pub enum Effect {
         reason: StoreError,
     },
     /// Report to the operator that a peer lacks entries that it has acknowledged. The peer's disk has lost or
-    /// damaged durable writes, or the peer was started from an old copy of its data folder. The leader sends
+    /// damaged durable writes, or the peer was started from an old copy of its data directory. The leader sends
     /// the entries again. Until they arrive, committed entries may exist on less than a majority of the
     /// voters.
     ///

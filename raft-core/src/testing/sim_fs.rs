@@ -6,8 +6,8 @@
 //! * A write changes only the cache. After a power failure, each sector of 512 bytes that has changed since
 //!   the last sync has its new bytes, its old bytes, or some of both. The sectors are independent of each
 //!   other and of the length of the file.
-//! * A power failure can undo a creation, rename or removal until the parent folder is synced. A renamed
-//!   file then has either its old name or its new one. A new file or folder can be missing, even if its
+//! * A power failure can undo a creation, rename or removal until the parent directory is synced. A renamed
+//!   file then has either its old name or its new one. A new file or directory can be missing, even if its
 //!   contents were synced.
 //! * A failed sync makes nothing durable. The next sync succeeds, but skips the data that the failed sync
 //!   should have written.
@@ -17,9 +17,9 @@
 //! [`power_losses`](SimFs::power_losses). With [`suppress_sync`](SimFs::suppress_sync), a test shows that
 //! each sync in the code is necessary.
 //!
-//! The simulation does not cover sparse files, `..` in paths, and moved or removed folders. After two
+//! The simulation does not cover sparse files, `..` in paths, and moved or removed directories. After two
 //! unsynced writes to the same sector, a real disk may keep the first write and lose the second. The
-//! simulation does not model that case. A move to another folder is durable when both folders are synced. A
+//! simulation does not model that case. A move to another directory is durable when both directories are synced. A
 //! removed file frees its space once the removal is durable, even if the file is still open.
 
 mod disk;
@@ -67,7 +67,7 @@ pub struct SimFs {
 }
 
 impl SimFs {
-    /// Creates an empty disk with a root folder `/`. `seed` determines the data that survives power failures
+    /// Creates an empty disk with a root directory `/`. `seed` determines the data that survives power failures
     /// and failed writes.
     #[must_use]
     pub fn new(seed: u64) -> Self {
@@ -131,7 +131,7 @@ impl SimFs {
         self.disk().faults.full_at.insert(number);
     }
 
-    /// The same as [`fail_at`](Self::fail_at), but `number` counts only the syncs of files and folders.
+    /// The same as [`fail_at`](Self::fail_at), but `number` counts only the syncs of files and directories.
     pub fn fail_sync_at(&self, number: u64) {
         self.disk().faults.fail_sync_at.insert(number);
     }
@@ -234,10 +234,10 @@ impl SimFs {
         }
     }
 
-    /// The bytes of each file in a folder and its subfolders. The keys are the paths relative to the folder.
+    /// The bytes of each file in a directory and its subfolders. The keys are the paths relative to the directory.
     ///
     /// # Errors
-    /// There is no such folder.
+    /// There is no such directory.
     pub fn image(&self, directory: impl AsRef<Path>) -> io::Result<BTreeMap<String, Vec<u8>>> {
         let disk = self.disk();
         let path = absolute(directory.as_ref())?;

@@ -183,7 +183,7 @@ fn a_node_with_a_full_disk_campaigns_last() {
     assert_eq!(node.role(), RoleName::PreCandidate);
 }
 
-/// In this scenario from openraft, an operator restores an old data folder that lists node 3 as the only
+/// In this scenario from openraft, an operator restores an old data directory that lists node 3 as the only
 /// voter. Node 3 elects itself in an old term. The other nodes are in a later term and keep their leader,
 /// which node 3 then follows.
 #[test]

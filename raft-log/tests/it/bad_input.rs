@@ -1,4 +1,4 @@
-//! Folders that cannot be opened or created. Each case has its own error, and the folder stays unchanged.
+//! Directories that cannot be opened or created. Each case has its own error, and the directory stays unchanged.
 
 use std::ffi::OsStr;
 use std::io::ErrorKind;
@@ -26,7 +26,7 @@ fn refusal<F: Fs>(fs: &F, dir: &Path, floor: EntryId) -> OpenError {
     open_log(fs, dir, &SMALL, &snapshot(floor)).map(drop).expect_err("opening must fail")
 }
 
-/// Checks that opening `DIR` fails and leaves the folder unchanged. Returns the error.
+/// Checks that opening `DIR` fails and leaves the directory unchanged. Returns the error.
 fn refused(fs: &SimFs, floor: EntryId) -> OpenError {
     let before = fs.image("/data").unwrap();
     let error = refusal(fs, Path::new(DIR), floor);
@@ -39,8 +39,8 @@ fn refused(fs: &SimFs, floor: EntryId) -> OpenError {
 fn assert_advice(error: &OpenError) {
     let text = error.to_string();
     for part in [
-        "restore this folder exactly as it last was, never an older copy",
-        "replace this node by a new one with an empty folder",
+        "restore this directory exactly as it last was, never an older copy",
+        "replace this node by a new one with an empty directory",
     ] {
         assert!(text.contains(part), "{text}");
     }

@@ -114,7 +114,7 @@ fn the_log_meets_the_contract_with_small_segments_and_full_verification() {
 /// Runs the log on a real disk.
 struct Real {
     dir: tempfile::TempDir,
-    /// Whether a small file system is mounted on the folder, so that the suite can test a full disk.
+    /// Whether a small file system is mounted on the directory, so that the suite can test a full disk.
     is_small: bool,
     events: Events,
 }

@@ -50,7 +50,7 @@ fn subject(marked: bool) -> Subject {
     Subject { fs: world.fs, image, state, safe }
 }
 
-/// The result of opening a damaged folder.
+/// The result of opening a damaged directory.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     Refused,
@@ -60,7 +60,7 @@ enum Outcome {
 }
 
 impl Subject {
-    /// Opens the log in a folder whose files the test has changed. If opening fails, the folder must be
+    /// Opens the log in a directory whose files the test has changed. If opening fails, the directory must be
     /// unchanged. If it succeeds, every entry through `safe` must be in the log, and reads must return only
     /// what was written.
     fn open(&self, changed: &Image, options: &LogOptions, what: &str) -> (Outcome, String) {
@@ -83,7 +83,7 @@ impl Subject {
                 assert_eq!(
                     fs.image(DIR).unwrap(),
                     *changed,
-                    "{what}: opening failed ({error}) but changed the folder"
+                    "{what}: opening failed ({error}) but changed the directory"
                 );
                 return (Outcome::Refused, error.to_string());
             }
@@ -128,7 +128,7 @@ impl Subject {
         fs
     }
 
-    /// Opens the folder with one changed file. An error must name that file.
+    /// Opens the directory with one changed file. An error must name that file.
     fn change(
         &self,
         name: &str,
@@ -149,7 +149,7 @@ impl Subject {
     }
 }
 
-/// Inspects a folder. The inspection must not change the folder, and may return only entries that were
+/// Inspects a directory. The inspection must not change the directory, and may return only entries that were
 /// written. Returns whether the inspection predicts that opening fails.
 fn inspect_damaged(fs: &SimFs, what: &str) -> bool {
     let before = fs.image(DIR).unwrap();
@@ -161,7 +161,7 @@ fn inspect_damaged(fs: &SimFs, what: &str) -> bool {
     for blocks in log.entries().flatten() {
         assert!(entries_of(&blocks).iter().all(written), "{what}: {blocks:?}");
     }
-    assert_eq!(fs.image(DIR).unwrap(), before, "{what}: an inspection has changed the folder");
+    assert_eq!(fs.image(DIR).unwrap(), before, "{what}: an inspection has changed the directory");
     !log.refusals.is_empty()
 }
 
@@ -258,7 +258,7 @@ fn a_missing_or_copied_file_is_refused() {
         changed.remove(name);
         let (outcome, error) = subject.open(&changed, &SMALL, &format!("without {name}"));
         assert_eq!(outcome, Outcome::Refused, "without {name}");
-        // If the oldest segment is removed, the error reports missing entries, and names the folder instead
+        // If the oldest segment is removed, the error reports missing entries, and names the directory instead
         // of the file.
         assert!(error.contains(name) || name.starts_with("0000000000000001"), "without {name}: {error}");
     }

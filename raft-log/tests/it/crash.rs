@@ -99,7 +99,7 @@ fn aftermaths(fs: &SimFs) -> Vec<Aftermath> {
     let mut cuts = BTreeMap::new();
     for (number, choice) in fs.power_losses().into_iter().enumerate() {
         let fs = fs.power_loss(choice);
-        // Without the folder of the log, the cuts can still differ in its parent.
+        // Without the directory of the log, the cuts can still differ in its parent.
         let files = fs.image(DIR).map_err(|_| number);
         let cut = || Aftermath { name: format!("{choice:?}"), fs, slots: BTreeSet::new() };
         cuts.entry(files).or_insert_with(cut).slots.insert(number % 4);
@@ -371,7 +371,7 @@ fn fail_everywhere(script: &[Step]) -> Checked {
         }
         world.close();
         let failed = world.fs.operation_log()[operation as usize].kind;
-        // After a failed sync of a folder, the page cache still contains the new file name. If the process is
+        // After a failed sync of a directory, the page cache still contains the new file name. If the process is
         // then killed, the next process cannot detect that the name is not durable. Skip this case.
         let undetectable = |left: &Aftermath| left.name == "a kill" && failed == OperationKind::SyncDir;
         aftermaths(&world.fs).into_iter().filter(|left| !undetectable(left)).try_for_each(|left| {
@@ -391,7 +391,7 @@ fn a_disk_error_stops_the_log_permanently_and_loses_nothing_durable() {
 
 /// Like [`fail_everywhere`], but each operation fails because the disk is full. The log must resume writing
 /// without being reopened. The error may stop the log only during `open`, the removal of a file, or the sync
-/// of a folder. Everything that the log reported durable must survive.
+/// of a directory. Everything that the log reported durable must survive.
 fn refuse_everywhere(script: &[Step]) -> Checked {
     at_every_operation(script, None, |operation, mut world| {
         world.fs.full_at(operation);

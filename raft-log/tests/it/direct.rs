@@ -21,7 +21,7 @@ use crate::world::block;
 const OPTIONS: LogOptions = LogOptions { segment_bytes: 1 << 20, ..SMALL };
 
 fn new_log<F: Fs>(options: &LogOptions, fs: &F) -> (TempDir, SegmentedLog<F>) {
-    // The system's folder for temporary files is often in memory.
+    // The system's directory for temporary files is often in memory.
     let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     create(dir.path(), fs.clone(), options, node_id()).unwrap();
     let log = open_log(fs, dir.path(), options, &SnapshotMeta::NONE).unwrap().log;

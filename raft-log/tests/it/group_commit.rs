@@ -122,7 +122,7 @@ fn a_full_segment_is_sealed_after_the_next_one_exists() {
     }
     opening.log.submit(entry(3));
     // The log creates a file and fills it with zeros. It writes the header, renames the file, and syncs the
-    // folder. Then it writes the batch that closes the old segment, and finally the entry.
+    // directory. Then it writes the batch that closes the old segment, and finally the entry.
     let (letters, events, _) = operations(&fs, &mut opening);
     assert_eq!((letters.as_str(), durable(&events)), ("?wWwW??wWwW", vec![3]));
     assert_eq!(opening.log.stats().unprepared_segments.get(), 1);

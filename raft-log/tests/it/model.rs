@@ -80,7 +80,7 @@ fn a_second_crash_does_not_damage_a_segment_that_was_never_used() {
     }
 }
 
-/// Reads return bytes of the memory map. These bytes must stay valid after the files, the log and the folder
+/// Reads return bytes of the memory map. These bytes must stay valid after the files, the log and the directory
 /// are removed.
 #[test]
 fn entries_stay_valid_after_compaction_and_after_the_log_is_closed() {

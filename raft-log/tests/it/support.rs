@@ -10,7 +10,7 @@ use raft_core::snapshot::SnapshotMeta;
 use raft_core::storage::LogEvent;
 use raft_log::{LogOptions, OpenError, Opened, SegmentedLog, Verify, create, open};
 
-/// The folder of the log under test. Its parent folder exists.
+/// The directory of the log under test. Its parent directory exists.
 pub(crate) const DIR: &str = "/data/log";
 
 /// Segments of seven pages: a header, two small batches, and the four pages that every segment reserves at its

@@ -194,7 +194,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Creates the parent folder of the log on the disk.
+    /// Creates the parent directory of the log on the disk.
     pub(crate) fn new(fs: SimFs) -> Self {
         fs.create_dir_all(Path::new("/data")).unwrap();
         fs.settle();

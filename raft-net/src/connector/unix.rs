@@ -23,7 +23,7 @@ impl UnixListener {
     /// Creates the socket. Replaces a socket that a killed process has left, but no other file.
     ///
     /// # Errors
-    /// The operating system's error: the path is in use, its folder does not exist, or permission is denied.
+    /// The operating system's error: the path is in use, its directory does not exist, or permission is denied.
     pub async fn bind(path: &Path) -> io::Result<Self> {
         let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
         if fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())

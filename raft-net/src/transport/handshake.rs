@@ -182,7 +182,7 @@ pub enum AnswerBody {
 /// The identity of this node, from which its handshake messages (`Hello`) are built.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Local {
-    /// The node's id, which is created together with its data folder.
+    /// The node's id, which is created together with its data directory.
     pub node_id: NodeId,
     /// The node's name, chosen by the operator.
     pub name: String,

@@ -131,7 +131,7 @@ async fn both_nodes_log_a_repeated_refusal_once() {
     let traces = Traces::record();
     let wires = Wires::default();
     let mut one = Node::start(&wires, local(1), options());
-    // Node 2 has lost its folder: a node with another id answers under node 2's address and name.
+    // Node 2 has lost its directory: a node with another id answers under node 2's address and name.
     let wiped = Local { node_id: id(7), cluster_id: None, ..local(2) };
     let two = Node::start(&wires, wiped, options());
     one.transport.set_configuration(&configuration(&[local(1), local(2)]));

@@ -3,7 +3,7 @@
 //!
 //! For each operation, and for each possible state of the disk after it, the following must hold:
 //! * Opening succeeds. It accepts no invalid file, and reports no damage that the scenario has not caused.
-//! * If a snapshot was reported as published, or was loaded when the store was opened earlier, the folder
+//! * If a snapshot was reported as published, or was loaded when the store was opened earlier, the directory
 //!   contains that snapshot or a newer one.
 //! * If a transfer had finished before the crash, repeating it sends no chunk.
 //! * Opening again finds the same snapshot. This rule also holds if the process crashed during the first
@@ -71,7 +71,7 @@ fn create_receive_and_publish(fs: &SimFs) -> Reported {
     reported
 }
 
-/// Copies snapshots into the folder without a sync. Once the store has opened with the newest of them, that
+/// Copies snapshots into the directory without a sync. Once the store has opened with the newest of them, that
 /// snapshot must survive any crash.
 fn copy_files_then_create(fs: &SimFs) -> Reported {
     let mut reported = Reported { may_be_damaged: &[10, 20], ..Reported::default() };

@@ -1,4 +1,4 @@
-//! Opens folders with files that are damaged, in a newer format, unfinished, or unrelated to the store.
+//! Opens directories with files that are damaged, in a newer format, unfinished, or unrelated to the store.
 
 use raft_core::fs::{File, Fs, StdFs};
 use raft_core::storage::SnapshotStore;
@@ -255,7 +255,7 @@ fn a_directory_below_a_file_cannot_be_created() {
     let file = directory.path().join("file");
     std::fs::write(&file, b"x").unwrap();
     let error = Store::try_open(file.join("snapshots"), StdFs, SMALL).err().unwrap();
-    assert!(error.to_string().contains("cannot create the folder"), "{error}");
+    assert!(error.to_string().contains("cannot create the directory"), "{error}");
 }
 
 #[test]

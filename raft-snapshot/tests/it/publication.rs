@@ -353,7 +353,7 @@ fn a_single_disk_error_never_loses_a_published_snapshot() {
         assert_eq!(store.files.fatal_error().is_some(), operation.kind == OperationKind::SyncDir);
         if operation.kind == OperationKind::SyncDir {
             let again = store.try_create(40);
-            assert!(reason(&again).contains("an earlier sync of the folder failed"), "{}", reason(&again));
+            assert!(reason(&again).contains("an earlier sync of the directory failed"), "{}", reason(&again));
         } else {
             store.create(40);
             assert_eq!(snapshots(&fs).len(), 2, "{operation:?}");

@@ -13,13 +13,13 @@ use raft_core::testing::dice::draw;
 use raft_core::types::{EntryId, LogIndex, NodeId, Term};
 use raft_snapshot::{OpenError, OpenReport, Options, SnapshotFiles};
 
-/// The folder of the store under test, on a simulated disk. Its parent folder is durable.
+/// The directory of the store under test, on a simulated disk. Its parent directory is durable.
 pub(crate) const DIR: &str = "/data/snapshots";
 
 /// Pages and chunks that are small enough to split a state of a few hundred bytes.
 pub(crate) const SMALL: Options = Options { page_bytes: 128, chunk_bytes: 256, state_version: 1 };
 
-/// An empty simulated disk with the parent folder of [`DIR`].
+/// An empty simulated disk with the parent directory of [`DIR`].
 pub(crate) fn disk() -> SimFs {
     let fs = SimFs::new(7);
     fs.create_dir_all(Path::new("/data")).unwrap();

@@ -12,7 +12,7 @@ use raft_snapshot::{SnapshotFiles, SnapshotThread};
 
 use crate::support::*;
 
-/// A store on its own thread, in a new folder on a real disk.
+/// A store on its own thread, in a new directory on a real disk.
 struct Threaded {
     store: Option<SnapshotThread<StdFs>>,
     events: Receiver<SnapshotEvent>,

@@ -1,7 +1,7 @@
 //! Compares this library with the crates `openraft` and `raft` (TiKV's raft-rs), and prints a table in Markdown.
 //!
 //! `cargo xtask bench --peers` builds and runs this program. Its arguments are `SECONDS FOLDER [FILTER]`: the time
-//! for each contender, and a folder on a disk. For a profile, `FILTER` selects the contenders whose name contains it,
+//! for each contender, and a directory on a disk. For a profile, `FILTER` selects the contenders whose name contains it,
 //! such as `node/256/ours`.
 
 mod callers;

@@ -1,6 +1,6 @@
 //! Compares the synced writes per second of raft-log with those of the crate `raft-engine`.
 //!
-//! Usage: `cargo run --release --manifest-path xtask/raft-engine/Cargo.toml`. The logs are in the folder for
+//! Usage: `cargo run --release --manifest-path xtask/raft-engine/Cargo.toml`. The logs are in the directory for
 //! temporary files. Each write is one entry. All logs remove old entries and overwrite existing files, as they
 //! do in a node that has run for a while. raft-engine creates these files when it opens, and raft-log creates
 //! them during the warm-up.
@@ -52,7 +52,7 @@ fn new_engine(directory: &Path) -> Engine {
         purge_threshold: ReadableSize::mb(256),
         ..Config::default()
     };
-    Engine::open(config).expect("a new folder")
+    Engine::open(config).expect("a new directory")
 }
 
 fn write(engine: &Engine, batch: &mut LogBatch, group: u64, index: u64, payload: &[u8]) {
@@ -111,7 +111,7 @@ fn threaded_engine(directory: &Path, payload: Vec<u8>) -> Turn {
 fn new_log(directory: &Path) -> (SegmentedLog<StdFs>, Receiver<LogEvent>) {
     let (options, (sender, events)) = (LogOptions::default(), channel());
     let sink: Sink<LogEvent> = Arc::new(move |event| drop(sender.send(event)));
-    create(directory, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a new folder");
+    create(directory, StdFs, &options, NodeId::new(1).expect("not zero")).expect("a new directory");
     let (log, _) = open(directory, StdFs, &options, EntryId::ZERO, sink).expect("just created");
     (log, events)
 }
@@ -192,7 +192,7 @@ fn median(mut values: [f64; ROUNDS]) -> f64 {
 }
 
 fn compare(in_flight: u64, bytes: usize) {
-    let dir = tempfile::tempdir().expect("a folder for temporary files");
+    let dir = tempfile::tempdir().expect("a directory for temporary files");
     let directory = |name| dir.path().join(name);
     let payload = || (0..bytes).map(|at| (at * 7919 % 251) as u8).collect();
     let mut logs = vec![

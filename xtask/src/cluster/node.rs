@@ -1,4 +1,4 @@
-//! One node of the local cluster, with its addresses, its folder and its process.
+//! One node of the local cluster, with its addresses, its directory and its process.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, SeekFrom};
@@ -25,7 +25,7 @@ pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) client_address: String,
     pub(crate) peer_address: String,
-    /// The folder of the node. It contains only the data folder and the log file.
+    /// The directory of the node. It contains only the data directory and the log file.
     dir: PathBuf,
     pub(crate) data_dir: PathBuf,
     pub(crate) log_file: PathBuf,
@@ -86,7 +86,7 @@ impl Node {
     /// terminal and the exit of xtask.
     ///
     /// # Errors
-    /// The folder is not writable, or the program cannot be started.
+    /// The directory is not writable, or the program cannot be started.
     pub(crate) fn start(&mut self, position: usize, mut command: Command) -> Result<Started> {
         fs::create_dir_all(&self.dir).with_context(|| format!("cannot create {}", self.dir.display()))?;
         let open = OpenOptions::new().create(true).append(true).open(&self.log_file);
@@ -124,10 +124,10 @@ impl Node {
         [&self.client_address, &self.peer_address].into_iter().filter_map(taken).collect()
     }
 
-    /// Removes the data folder and the log file of the node.
+    /// Removes the data directory and the log file of the node.
     ///
     /// # Errors
-    /// The folder cannot be removed.
+    /// The directory cannot be removed.
     pub(crate) fn remove_directory(&self) -> Result<()> {
         match fs::remove_dir_all(&self.dir) {
             Err(error) if error.kind() != ErrorKind::NotFound => {

@@ -16,7 +16,7 @@ pub(crate) fn render(cluster: &Cluster, status: Option<&ClusterStatus>) -> Strin
         "COMMIT",
         "APPLIED",
         "PID",
-        "DATA FOLDER",
+        "DATA DIRECTORY",
         "LOG FILE",
     ];
     let rows =

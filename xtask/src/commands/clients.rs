@@ -2,7 +2,7 @@
 //! nodes. Several clients run at once.
 //!
 //! `xtask/clients` contains a script for each client. The installed programs, the output of the
-//! scripts and the clusters are in the folder `clients` of the target folder.
+//! scripts and the clusters are in the directory `clients` of the target directory.
 
 use std::env;
 use std::ffi::OsString;
@@ -46,7 +46,7 @@ struct Client {
     name: &'static str,
     /// The program that tests this client: a script in `xtask/clients`, or an installed program.
     program: &'static str,
-    /// The folders that `install.sh` must have created.
+    /// The directories that `install.sh` must have created.
     needs: &'static [&'static str],
 }
 
@@ -132,9 +132,9 @@ enum Outcome {
 /// The programs, the cluster and the ports of one running client.
 struct Worker<'a> {
     number: usize,
-    /// The folder with the installed programs.
+    /// The directory with the installed programs.
     dir: &'a Path,
-    /// The folder with `kvd`, `kvctl` and `xtask`.
+    /// The directory with `kvd`, `kvctl` and `xtask`.
     bin_dir: &'a Path,
     cluster: PathBuf,
 }
@@ -308,7 +308,7 @@ fn scripts() -> PathBuf {
     workspace::root().join("xtask/clients")
 }
 
-/// Runs a command of xtask for the cluster in the folder `cluster`, and shows its output only if it fails. Uses the
+/// Runs a command of xtask for the cluster in the directory `cluster`, and shows its output only if it fails. Uses the
 /// xtask in `bin_dir`, because a rebuild may have replaced the executable of the running process.
 fn xtask(bin_dir: &Path, cluster: &Path, arguments: &[&str]) -> Result<()> {
     command::captured(Command::new(bin_dir.join("xtask")).args(arguments).arg("--dir").arg(cluster)).map(drop)

@@ -89,7 +89,7 @@ fn is_quick(cluster: &Cluster) -> bool {
     cluster.bin_dir.ends_with(QUICK)
 }
 
-/// Returns the existing cluster in the folder, or describes a new one with the requested nodes.
+/// Returns the existing cluster in the directory, or describes a new one with the requested nodes.
 fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
     let nodes = args.nodes.unwrap_or(DEFAULT_NODES);
     let base_port = args.base_port.unwrap_or(DEFAULT_BASE_PORT);
@@ -108,8 +108,8 @@ fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
             args.location.flag()
         );
     }
-    // The existing cluster never served a client, so its folders contain no acknowledged writes. Remove the
-    // folders, because they refer to the old ports.
+    // The existing cluster never served a client, so its directories contain no acknowledged writes. Remove the
+    // directories, because they refer to the old ports.
     for node in &present.nodes {
         node.remove_directory()?;
     }
@@ -126,7 +126,7 @@ fn serving(cluster: &Cluster) -> Option<ClusterStatus> {
     Goal::Leader.missing(cluster, &status).is_none().then_some(status)
 }
 
-/// Builds kvd and kvctl. Returns their folder.
+/// Builds kvd and kvctl. Returns their directory.
 fn programs(args: &Args, cluster: &Cluster) -> Result<PathBuf> {
     if let Some(bin_dir) = &args.bin_dir {
         return Ok(std::path::absolute(bin_dir)?);

@@ -1,7 +1,7 @@
 //! `test conformance`: runs the storage tests of Kubernetes' API server against `kvd`.
 //!
 //! `xtask/clients/install.sh` unpacks Go and the sources from Debian, and `kubernetes_server.go` replaces the tests'
-//! embedded etcd. The sources and the output of each test are in the folder `conformance` of the target folder.
+//! embedded etcd. The sources and the output of each test are in the directory `conformance` of the target directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -66,7 +66,7 @@ pub(crate) fn run(bin_dir: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The folder with the unpacked packages.
+/// The directory with the unpacked packages.
 struct Sources(PathBuf);
 
 impl Sources {
@@ -106,7 +106,7 @@ fn read(file: &Path) -> Result<String> {
     fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// Returns the files of a folder whose paths have this end.
+/// Returns the files of a directory whose paths have this end.
 fn files_in(directory: &Path, end: &str) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?;
     let paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;

@@ -33,14 +33,14 @@ pub(crate) fn run() -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A folder in the temporary folder, so that no setting of this repository applies. Dropping it removes the folder.
+/// A directory in the temporary directory, so that no setting of this repository applies. Dropping it removes the directory.
 struct Directory(TemporaryDirectory);
 
 impl Directory {
     fn new(target: &Path) -> Result<Self> {
         let new = Self(TemporaryDirectory::new("packages", ".cargo")?);
         fs::create_dir_all(target).with_context(|| format!("cannot create {}", target.display()))?;
-        // Cargo verifies through a registry in the target folder, and caches its packages by path and version. The
+        // Cargo verifies through a registry in the target directory, and caches its packages by path and version. The
         // link gives that registry a new path in each run, and keeps the builds of the other dependencies.
         symlink(target, new.0.join("target")).with_context(|| format!("cannot link {}", target.display()))?;
         Ok(new)
@@ -62,7 +62,7 @@ impl Directory {
             command::run(Command::new("tar").arg("-xzf").arg(file).arg("-C").arg(&*self.0))?;
             for file in ["README.md", "LICENSE-MIT", "LICENSE-APACHE"] {
                 let path = self.0.join(format!("{name}-{VERSION}/{file}"));
-                ensure!(path.is_file(), "the package {name} has no {file}; add it to the crate's folder");
+                ensure!(path.is_file(), "the package {name} has no {file}; add it to the crate's directory");
             }
             writeln!(config, "{name} = {{ path = \"{name}-{VERSION}\" }}")?;
         }

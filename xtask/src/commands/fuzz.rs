@@ -1,6 +1,6 @@
 //! `fuzz`: runs the parsers under libFuzzer, which mutates the inputs that reach new code.
 //!
-//! cargo-fuzz only builds the programs of `xtask/fuzz`, because `cargo fuzz run` creates folders beside the sources.
+//! cargo-fuzz only builds the programs of `xtask/fuzz`, because `cargo fuzz run` creates directories beside the sources.
 
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
@@ -59,7 +59,7 @@ pub(crate) fn fresh_seed() -> u32 {
     (RandomState::new().hash_one(0) as u32).max(1)
 }
 
-/// Returns the folder of the programs.
+/// Returns the directory of the programs.
 fn build(directory: &Path) -> Result<PathBuf> {
     let tool = directory.join(format!("cargo-fuzz-{CARGO_FUZZ_VERSION}"));
     let (cargo_fuzz, built) = (tool.join("bin/cargo-fuzz"), directory.join("build"));

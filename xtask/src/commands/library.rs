@@ -73,7 +73,7 @@ fn blocks<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
     blocks.filter_map(|block| block.strip_prefix(label)?.strip_prefix('\n')).collect()
 }
 
-/// A crate in the temporary folder, so that no setting of this repository applies. Dropping it removes the folder.
+/// A crate in the temporary directory, so that no setting of this repository applies. Dropping it removes the directory.
 struct Crate {
     dir: TemporaryDirectory,
     target: PathBuf,
@@ -189,7 +189,7 @@ fn share_a_cluster_with_the_last_release(bank: &Crate, dependencies: &str, sourc
     Ok(())
 }
 
-/// Destroys all folders and continues from a backup. Then destroys two of three, and recovers the last one.
+/// Destroys all directories and continues from a backup. Then destroys two of three, and recovers the last one.
 fn continue_after_disasters(bank: &Crate) -> Result<()> {
     let addresses = free_addresses(3)?;
     let (program, founders) = (bank.target.join("debug/bank"), addresses.join(","));

@@ -29,7 +29,7 @@ pub(crate) fn is_possible() -> bool {
     Command::new("dpkg-query").args(["--show", "libc6"]).output().is_ok_and(|output| output.status.success())
 }
 
-/// Builds a package from the kvd and kvctl in the folder `programs`, and returns its path.
+/// Builds a package from the kvd and kvctl in the directory `programs`, and returns its path.
 pub(crate) fn for_users(programs: &Path) -> Result<PathBuf> {
     let directory = workspace::target()?.join("release/package");
     notices::write(&fill(programs, &directory)?.join("usr"))?;

@@ -60,7 +60,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             "docker info fails: start Docker, or add --without images"
         );
     }
-    // The folder gets its name when it is complete.
+    // The directory gets its name when it is complete.
     let directory = workspace::target()?.join("release-files");
     let unfinished = directory.with_extension("part");
     installation::fresh(&unfinished)?;

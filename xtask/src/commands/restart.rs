@@ -1,4 +1,4 @@
-//! `restart NODE`: starts a node again with the same data folder and command line.
+//! `restart NODE`: starts a node again with the same data directory and command line.
 
 use std::process::ExitCode;
 

@@ -3,7 +3,7 @@
 //! `release` builds the old programs, and `nodes` runs the cluster. `data` fills it, and `writers` write and read during
 //! the upgrade, also through the `gateway`. `subcommands` tests `kvctl` against nodes of the other version.
 //! `trial` also returns to the release.
-//! All files are in the folder `upgrade` of the target folder. The logs of a failed run stay there.
+//! All files are in the directory `upgrade` of the target directory. The logs of a failed run stay there.
 
 mod data;
 mod gateway;
@@ -35,7 +35,7 @@ const RESTORED_PORT: u16 = 24311;
 /// The time limit of each step that waits for the cluster.
 const LIMIT: Duration = Duration::from_mins(1);
 
-/// The folders with `kvd` and `kvctl`.
+/// The directories with `kvd` and `kvctl`.
 #[derive(Clone, Copy, Debug)]
 struct Programs<'a> {
     old: &'a Path,
@@ -63,7 +63,7 @@ pub(crate) fn run(from: Release, new: &Path) -> Result<ExitCode> {
     if from.has_flags_of_etcd() {
         trial::test(&dir, from, programs, Flags::Etcd).with_context(|| failed("trial under kvd etcd"))?;
         trial::test_new_directories(&dir, from, programs)
-            .with_context(|| failed("new folders of kvd etcd"))?;
+            .with_context(|| failed("new directories of kvd etcd"))?;
     }
     println!("the upgrade from {0}, and the return to {0} from a trial, passed", from.commit());
     Ok(ExitCode::SUCCESS)

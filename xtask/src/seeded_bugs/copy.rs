@@ -34,7 +34,7 @@ pub(crate) struct Planted {
 }
 
 impl Copy {
-    /// Copies the crates to the target folder, inserts all bugs, and builds the examples `sim` and `explore`.
+    /// Copies the crates to the target directory, inserts all bugs, and builds the examples `sim` and `explore`.
     ///
     /// # Errors
     /// An edit of a catalogue does not match the source, or the copy cannot be written or built.
@@ -60,7 +60,7 @@ impl Copy {
         command::echo(&build);
         let built = build.stderr(Stdio::inherit()).output().context("cannot start cargo")?;
         ensure!(built.status.success(), "cannot build {}: see the errors above", directory.display());
-        // The next build of the originals replaces the examples in the target folder.
+        // The next build of the originals replaces the examples in the target directory.
         for message in
             serde_json::Deserializer::from_slice(&built.stdout).into_iter::<serde_json::Value>().flatten()
         {

@@ -1,8 +1,8 @@
 //! The rule about circular imports: no import cycle among the modules with the same parent contains two
-//! folders. A cycle also counts if it passes through modules that are single files. Among the top-level
+//! directories. A cycle also counts if it passes through modules that are single files. Among the top-level
 //! modules of a crate, the rule forbids every cycle.
 //!
-//! A folder and the folder that contains it may use each other.
+//! A directory and the directory that contains it may use each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,12 +24,12 @@ pub(crate) fn import_circles(tree: &Tree) -> Vec<Finding> {
     roots.collect::<BTreeSet<_>>().iter().flat_map(|root| circles(tree, root)).collect()
 }
 
-/// Finds the cycles in the library or program whose root module is in the folder `root`.
+/// Finds the cycles in the library or program whose root module is in the directory `root`.
 fn circles(tree: &Tree, root: &str) -> Vec<Finding> {
     let modules: BTreeSet<Module> =
         tree.rust().filter_map(|(file, _)| Some(module(inside(root, &file.path)?))).collect();
     let imports = sibling_imports(tree, root, &modules);
-    // A cycle is forbidden if it contains two folders, or two top-level modules.
+    // A cycle is forbidden if it contains two directories, or two top-level modules.
     let is_directory =
         |module: &Module| modules.iter().any(|other| other.len() > module.len() && other.starts_with(module));
     let counts = |module: &Module| is_directory(module) || module.len() == 1;
@@ -53,7 +53,7 @@ fn circles(tree: &Tree, root: &str) -> Vec<Finding> {
     findings
 }
 
-/// The path of a file in the folder `root`. The programs in `bin/` are not part of the library around them.
+/// The path of a file in the directory `root`. The programs in `bin/` are not part of the library around them.
 fn inside<'a>(root: &str, path: &'a str) -> Option<&'a str> {
     path.strip_prefix(root).filter(|inside| !inside.starts_with("bin/"))
 }
@@ -88,7 +88,7 @@ fn reaches(imports: &Imports<'_>, from: &Module, to: &Module) -> bool {
     false
 }
 
-/// The module of a file, given its path in the root folder. The root of the crate has an empty module path.
+/// The module of a file, given its path in the root directory. The root of the crate has an empty module path.
 fn module(inside: &str) -> Module {
     let path = inside.trim_end_matches(".rs").trim_end_matches("/mod");
     let is_root = path == "lib" || path == "main";

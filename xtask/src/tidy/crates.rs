@@ -38,7 +38,7 @@ pub(crate) fn workspace_members(tree: &Tree) -> Vec<Finding> {
     }
     for package in &tree.packages {
         if tree.manifest(package) != format!("{}/Cargo.toml", package.name) {
-            let what = format!("crate {0} is in another folder; move it to {0}/", package.name);
+            let what = format!("crate {0} is in another directory; move it to {0}/", package.name);
             findings.push(Finding::new(&tree.manifest(package), 1, what));
         }
     }

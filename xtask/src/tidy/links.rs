@@ -1,4 +1,4 @@
-//! The rule about links: a link in a document points to an existing file, folder or heading.
+//! The rule about links: a link in a document points to an existing file, directory or heading.
 
 use super::{Finding, Tree};
 
@@ -44,13 +44,13 @@ fn exists(tree: &Tree, from: &str, target: &str) -> bool {
     let (path, heading) = target.split_once('#').unwrap_or((target, ""));
     let path = if path.is_empty() { from.to_owned() } else { resolve(from, path) };
     let Some(file) = tree.file(&path) else {
-        // The target is a folder, or a file that is not text.
+        // The target is a directory, or a file that is not text.
         return heading.is_empty() && tree.root_holds(&path);
     };
     heading.is_empty() || file.text.lines().filter_map(anchor).any(|anchor| anchor == heading)
 }
 
-/// Resolves `path` relative to the folder of `from`.
+/// Resolves `path` relative to the directory of `from`.
 fn resolve(from: &str, path: &str) -> String {
     let mut parts: Vec<&str> = from.split('/').collect();
     parts.pop();

@@ -49,12 +49,12 @@ pub(crate) struct Code {
     pub(crate) paths: Vec<NamePath>,
 }
 
-/// Folders that contain no sources.
+/// Directories that contain no sources.
 const SKIPPED_DIRECTORIES: [&str; 2] = [".git", ".kv"];
 const SUFFIXES: [&str; 9] = ["rs", "py", "toml", "md", "lock", "sh", "json", "txt", "yaml"];
 const SCRIPTS: [&str; 5] = [".ci/deny", ".ci/docker", ".ci/install", ".ci/run", ".ci/skips"];
 
-/// Whether a folder contains no sources. Cargo's `target` is beside a manifest; elsewhere, a module can have that name.
+/// Whether a directory contains no sources. Cargo's `target` is beside a manifest; elsewhere, a module can have that name.
 fn is_skipped(directory: &Path) -> bool {
     if directory.ends_with("target") {
         return directory.with_file_name("Cargo.toml").exists();
@@ -82,7 +82,7 @@ impl Tree {
         self.files.iter().find(|file| file.path == path)
     }
 
-    /// Whether a file or folder exists at `path`.
+    /// Whether a file or directory exists at `path`.
     pub(crate) fn root_holds(&self, path: &str) -> bool {
         self.root.join(path).exists()
     }

@@ -48,7 +48,7 @@ const BANNED_TEXT: [(&str, &str); 9] = [
     (concat!("/wo", "rk/"), "a path of one machine; write it relative to the workspace"),
     (concat!("/ro", "ot/"), "a path of one machine; write it relative to the workspace or to $HOME"),
     (concat!("/ho", "me/"), "a path of one machine; write it relative to the workspace or to $HOME"),
-    (concat!("/tmp/tar", "get"), "a path of one machine; ask cargo metadata for the target folder"),
+    (concat!("/tmp/tar", "get"), "a path of one machine; ask cargo metadata for the target directory"),
     (concat!("index.crates", ".io"), "the host of a registry; configure registries in cargo, not here"),
     (concat!("static.crates", ".io"), "the host of a registry; configure registries in cargo, not here"),
     (concat!("py", "pi.org"), "the host of a registry; configure registries in the tools, not here"),

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use crate::xtask::{Outcome, xtask};
 
-/// A cluster folder with its programs. Dropping it stops the cluster and removes the folder.
+/// A cluster directory with its programs. Dropping it stops the cluster and removes the directory.
 struct TestCluster {
     directory: TempDir,
     base_port: u16,

@@ -10,7 +10,7 @@ use tempfile::NamedTempFile;
 /// The permissions of a new file. Only its owner can read it, because it contains the values of the store.
 const FILE_MODE: u32 = 0o600;
 
-/// A temporary file in the folder of the final path. Dropping this value removes the temporary file.
+/// A temporary file in the directory of the final path. Dropping this value removes the temporary file.
 pub(crate) struct NewFile {
     out: BufWriter<NamedTempFile>,
     path: PathBuf,
@@ -34,7 +34,7 @@ impl NewFile {
         let file = self.out.into_inner().map_err(|error| error.into_error())?;
         file.as_file().sync_all()?;
         file.persist(&self.path)?;
-        // An fsync of the folder makes the rename durable.
+        // An fsync of the directory makes the rename durable.
         File::open(directory(&self.path))?.sync_all()
     }
 }

@@ -15,26 +15,26 @@ use crate::store::wall_clock::TOLERANCE_MS;
 /// The objects of a target, or of one cluster in it.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
-    /// By their paths. Each folder has objects.
+    /// By their paths. Each directory has objects.
     directories: BTreeMap<String, (Directory, Vec<Arc<Object>>)>,
-    /// The paths of the folders with the flag [`DIVERGED`].
+    /// The paths of the directories with the flag [`DIVERGED`].
     pub(super) flagged: BTreeSet<String>,
 }
 
-/// The objects of a folder, and of the folders that it continues. They belong to one log.
+/// The objects of a directory, and of the directories that it continues. They belong to one log.
 #[derive(Clone, Debug)]
 pub(super) struct Chain {
-    /// The path of the last folder.
+    /// The path of the last directory.
     pub(super) path: String,
     pub(super) directory: Directory,
     /// Not empty, and in ascending order of their last indexes.
     pub(super) objects: Vec<Arc<Object>>,
-    /// Whether one of its folders has the flag [`DIVERGED`].
+    /// Whether one of its directories has the flag [`DIVERGED`].
     pub(super) is_flagged: bool,
 }
 
 impl Catalog {
-    /// Lists the objects below a folder of the target.
+    /// Lists the objects below a directory of the target.
     pub(super) fn list(target: &dyn Target, directory: &str) -> io::Result<Self> {
         let listed = target.list(directory, "")?;
         let flags =
@@ -58,7 +58,7 @@ impl Catalog {
         self.directories.values().flat_map(|(_, objects)| objects)
     }
 
-    /// The folders of a cluster, in the order of their creation.
+    /// The directories of a cluster, in the order of their creation.
     pub(super) fn directories<'a>(
         &'a self,
         cluster: &'a str,
@@ -69,7 +69,7 @@ impl Catalog {
             .filter(move |directory| directory.cluster == cluster)
     }
 
-    /// The chain that ends with this folder.
+    /// The chain that ends with this directory.
     pub(super) fn chain(&self, path: &str) -> Option<Chain> {
         let (last, objects) = self.directories.get(path)?;
         let mut chain = Chain {
@@ -94,7 +94,7 @@ impl Catalog {
         Some(chain)
     }
 
-    /// The chain of each folder that no other one continues wholly, in ascending order of their ends. An old leader
+    /// The chain of each directory that no other one continues wholly, in ascending order of their ends. An old leader
     /// that has stored its last entries late leaves such a chain, which [`merged`](Self::merged) removes.
     pub(super) fn ends(&self) -> Vec<Chain> {
         let mut children = BTreeMap::<_, Vec<&Parent>>::new();

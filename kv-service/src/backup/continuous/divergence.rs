@@ -2,7 +2,7 @@
 //! before a return to older disks, and can have the only record of acknowledged writes.
 //!
 //! Invariant (kept): the retention removes no object of such a chain. It does remove the own entries that show the
-//! difference, so the leader stores an empty *flag* in the other folder.
+//! difference, so the leader stores an empty *flag* in the other directory.
 
 use std::io;
 

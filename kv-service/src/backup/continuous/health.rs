@@ -180,7 +180,7 @@ impl Health {
         if is_behind {
             tracing::warn!(
                 "the backup to {target} may lack the last writes of this node; the next leader stores them, so keep the \
-                 data folders until kvd snapshot verify shows revision {}",
+                 data directories until kvd snapshot verify shows revision {}",
                 journal.revision()
             );
         }
@@ -218,7 +218,7 @@ impl State {
         let advice = match self.is_leading {
             true => "unless a large full backup is in progress, check whether the target is slow or hangs",
             false => {
-                "if the leader reports nothing, it writes to another place. Give all nodes one shared folder, or a \
+                "if the leader reports nothing, it writes to another place. Give all nodes one shared directory, or a \
                  bucket with s3://"
             }
         };

@@ -1,4 +1,4 @@
-//! The continuous backup: the leader stores full backups and all committed entries in a *target*, which is a folder or
+//! The continuous backup: the leader stores full backups and all committed entries in a *target*, which is a directory or
 //! a bucket. A restore loads a full backup, and applies the entries after it up to a moment.
 //!
 //! * The formats: [`names`] of objects, objects with [`entries`], and the [`catalog`] that arranges them in chains.
@@ -11,7 +11,7 @@
 //! Invariant (chain): the entries of a chain were written without a gap. So a gap means that an object is missing.
 //! A leader continues a chain only if its own journal has the last entries of that chain. Otherwise it starts a new one.
 //!
-//! Invariant (own folder): from cluster version 5 on, only one process writes to a folder. So two clusters with the same
+//! Invariant (own directory): from cluster version 5 on, only one process writes to a directory. So two clusters with the same
 //! id, such as a cluster and a copy of its disks, never mix their entries.
 //!
 //! Objects appear whole and never change. Committed entries are equal on all nodes `[Raft §5.4.3]`, so the objects of an

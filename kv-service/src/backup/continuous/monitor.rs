@@ -33,7 +33,7 @@ const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The file in the data folder that has the time since which the target lacks writes, while it does.
+/// The file in the data directory that has the time since which the target lacks writes, while it does.
 const BEHIND_SINCE: &str = crate::node::data_dir::SmallFile::BackupBehindSince.name();
 
 /// What the earlier checks have found.
@@ -154,7 +154,7 @@ pub(super) async fn watch_predecessor(shared: &Arc<Shared>) {
     }
 }
 
-/// Describes an older cluster with more data, if this one has started empty. That happens if all data folders were lost.
+/// Describes an older cluster with more data, if this one has started empty. That happens if all data directories were lost.
 fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<Option<String>> {
     // A restore and a recovery advance the index.
     if stats.applied_index.0 >= MIN_SKIPPED {
@@ -172,13 +172,13 @@ fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<
     let Some(other) = others.iter().max_by_key(|other| other.end().time_ms) else { return Ok(None) };
     Ok(Some(format!(
         "also has the earlier cluster {} with {}, but this cluster has started empty. If it has lost its data, restore that \
-         backup with kvd snapshot restore. Otherwise move that folder away, or give this cluster its own target",
+         backup with kvd snapshot restore. Otherwise move that directory away, or give this cluster its own target",
         other.directory.cluster,
         crate::config::time::shown(other.end())
     )))
 }
 
-/// Measures the lag, and keeps it in the data folder, so that a restart does not hide an outage.
+/// Measures the lag, and keeps it in the data directory, so that a restart does not hide an outage.
 pub(super) async fn watch_lag(shared: &Shared, fs: impl Fs) {
     let path = shared.settings.data_dir.join(BEHIND_SINCE);
     let read = {
@@ -210,7 +210,7 @@ pub(super) async fn watch_lag(shared: &Shared, fs: impl Fs) {
                 let record = is_recorded.then_some((since_ms, shared.journal.last()));
                 let fs = fs.clone();
                 let path = path.clone();
-                // The file is only a hint, so a full data folder changes nothing else.
+                // The file is only a hint, so a full data directory changes nothing else.
                 spawn_blocking(move || _ = write_time(&fs, &path, record));
             }
             sleep(SAMPLE_INTERVAL).await;

@@ -1,15 +1,15 @@
-//! The names of the folders and the objects of a target.
+//! The names of the directories and the objects of a target.
 //!
 //! ```text
 //! TARGET/CLUSTER/FOLDER/INDEX_rREVISION_TIME.kvd                a full backup, as kvctl snapshot save creates it
 //! TARGET/CLUSTER/FOLDER/FIRST-LAST_rREVISION_TIME.entries       the entries FIRST to LAST
 //! TARGET/CLUSTER/FOLDER/INDEX_rREVISION_TIME_cCLUSTERTIME.mark  empty: at that time, INDEX was the last entry
-//! TARGET/CLUSTER/FOLDER/diverged                                empty: the log of another folder lacks these entries
+//! TARGET/CLUSTER/FOLDER/diverged                                empty: the log of another directory lacks these entries
 //!
 //! FOLDER, format 1   TIME_ID
 //! FOLDER, format 2   TIME_ID_since-TIME[_after-ID-INDEX-TIME][_skewed]
 //! ```
-//! `since` is the start of the cluster's backup. `after` names the folder that this one continues, with the last entry
+//! `since` is the start of the cluster's backup. `after` names the directory that this one continues, with the last entry
 //! and the last time that it had then. `skewed` states that the clock of the target has contradicted that of the leader.
 
 use std::fmt;
@@ -21,7 +21,7 @@ use crate::store::journal::Moment;
 /// The time between two objects of a leader, unless a segment of its journal is full sooner.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The name of the flag in a folder that the retention of other copies of the cluster keeps.
+/// The name of the flag in a directory that the retention of other copies of the cluster keeps.
 pub(super) const DIVERGED: &str = "diverged";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,7 +100,7 @@ impl Object {
         matches!(self.kind, Kind::Mark { .. })
     }
 
-    /// The path of its folder in the target.
+    /// The path of its directory in the target.
     pub(super) fn directory(&self) -> &str {
         self.key.rsplit_once('/').map_or("", |(directory, _)| directory)
     }
@@ -115,10 +115,10 @@ impl Object {
     }
 }
 
-/// What the name of a folder states.
+/// What the name of a directory states.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Directory {
-    /// The folder above it, which is empty if the target is that folder.
+    /// The directory above it, which is empty if the target is that directory.
     pub(super) cluster: String,
     pub(super) created_ms: u64,
     pub(super) id: String,
@@ -128,7 +128,7 @@ pub(super) struct Directory {
     pub(super) is_skewed: bool,
 }
 
-/// The end of a folder when another one has continued it.
+/// The end of a directory when another one has continued it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Parent {
     pub(super) id: String,
@@ -137,7 +137,7 @@ pub(super) struct Parent {
 }
 
 impl Directory {
-    /// A name that no node has given counts as a folder of format 1.
+    /// A name that no node has given counts as a directory of format 1.
     pub(super) fn parse(path: &str) -> Self {
         let (cluster, name) = path.rsplit_once('/').unwrap_or(("", path));
         let mut parts = name.split('_');

@@ -162,7 +162,7 @@ impl Life {
         }
         let shared: BTreeSet<_> = rival.objects.iter().map(|object| &object.key).collect();
         let own = || chain.objects.iter().filter(|object| !shared.contains(&object.key));
-        // The retention removes the first objects of a folder, but its name still shows when it has begun.
+        // The retention removes the first objects of a directory, but its name still shows when it has begun.
         let directory = own().next()?.directory();
         let is_own_directory = rival.objects.iter().all(|object| object.directory() != directory);
         let created_ms = is_own_directory.then(|| Directory::parse(directory).created_ms);

@@ -63,7 +63,7 @@ pub(super) struct Current {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Shipped {
-    /// The path of the folder with the last object.
+    /// The path of the directory with the last object.
     pub(super) directory: String,
     pub(super) index: u64,
     pub(super) time_ms: u64,
@@ -71,7 +71,7 @@ pub(super) struct Shipped {
     pub(super) bytes: u64,
 }
 
-/// The term in which this node leads, and the folder of its cluster.
+/// The term in which this node leads, and the directory of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Leadership {
     pub(super) term: Term,

@@ -16,7 +16,7 @@ pub(super) struct Writer<'a> {
     pub(super) target: &'a dyn Target,
     pub(super) journal: &'a Journal,
     pub(super) clock: &'a WallClock,
-    /// Returns a random number for the name of a folder.
+    /// Returns a random number for the name of a directory.
     pub(super) random: &'a (dyn Fn() -> u32 + Sync),
 }
 
@@ -24,9 +24,9 @@ pub(super) struct Writer<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct Position {
     directory: Directory,
-    /// The path of the folder.
+    /// The path of the directory.
     pub(super) path: String,
-    /// Whether this position has created the folder.
+    /// Whether this position has created the directory.
     is_own: bool,
     /// The last object with entries, or `None` at the start of a chain.
     last: Option<Object>,
@@ -34,7 +34,7 @@ pub(super) struct Position {
     pub(super) next: u64,
     /// The time of the last object.
     pub(super) time_ms: u64,
-    /// What the name of a new folder needs from those of the cluster: the last creation, and the first one.
+    /// What the name of a new directory needs from those of the cluster: the last creation, and the first one.
     created_ms: u64,
     since_ms: u64,
 }
@@ -172,7 +172,7 @@ impl Position {
     }
 
     /// Returns the position for the next object. Enforces invariant `own folder`. In format 1, all leaders of a chain
-    /// share its folder, because the programs of that format know no other way.
+    /// share its directory, because the programs of that format know no other way.
     fn in_own_directory(&self, writer: Writer<'_>, has_format_2: bool) -> Self {
         let is_skewed = has_format_2 && writer.clock.is_skewed();
         let fits = match has_format_2 {
@@ -183,7 +183,7 @@ impl Position {
             return self.clone();
         }
         let parent = Parent { id: self.directory.id.clone(), index: self.next - 1, time_ms: self.time_ms };
-        // The names of the folders ascend, whatever the clocks do.
+        // The names of the directories ascend, whatever the clocks do.
         let created_ms = writer.clock.steady_ms().unwrap_or(self.time_ms).max(self.created_ms + 1);
         let directory = Directory {
             cluster: self.directory.cluster.clone(),

@@ -28,13 +28,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a report starts again because the target has changed under it.
 const MAX_REPEATS: usize = 3;
 
-/// The objects in the target of a continuous backup, or in the folder of one of its clusters.
+/// The objects in the target of a continuous backup, or in the directory of one of its clusters.
 pub struct ContinuousBackup {
     path: PathBuf,
     location: Location,
     target: Arc<dyn Target>,
     clock: SystemClock,
-    /// The folder that the operator has named, to choose one chain of a cluster.
+    /// The directory that the operator has named, to choose one chain of a cluster.
     chosen: Option<String>,
     pub(super) chains: Vec<Chain>,
 }
@@ -56,14 +56,14 @@ fn refused<T>(reason: String) -> Result<T, BackupError> {
     Err(BackupError::Options { reason })
 }
 
-/// Returns the folder above a path, and its last name.
+/// Returns the directory above a path, and its last name.
 fn split(path: &Path) -> Option<(PathBuf, String)> {
     let path = if path.is_dir() { path.canonicalize().ok()? } else { path.to_owned() };
     Some((path.parent()?.to_owned(), path.file_name()?.to_str()?.to_owned()))
 }
 
 impl ContinuousBackup {
-    /// Lists the objects of a folder or a bucket. Returns `None` for a file, and for a folder without objects.
+    /// Lists the objects of a directory or a bucket. Returns `None` for a file, and for a directory without objects.
     ///
     /// # Errors
     /// The target cannot be listed, or the bucket has no backup.
@@ -441,7 +441,7 @@ impl ContinuousBackup {
         }
     }
 
-    /// The id of the cluster, or the path if the operator has renamed its folder.
+    /// The id of the cluster, or the path if the operator has renamed its directory.
     pub(super) fn cluster_of(&self, chain: &Chain) -> String {
         let root = self.location.to_string();
         let own_name = || split(Path::new(&root)).map(|(_, name)| name).filter(|name| is_cluster_id(name));
@@ -451,7 +451,7 @@ impl ContinuousBackup {
             .unwrap_or(root)
     }
 
-    /// If the path is the folder of one cluster, returns the objects of the whole target, as far as they can be listed.
+    /// If the path is the directory of one cluster, returns the objects of the whole target, as far as they can be listed.
     fn neighbours(&self) -> Catalog {
         let list = || {
             self.chains.iter().find(|chain| chain.directory.cluster.is_empty())?;

@@ -20,7 +20,7 @@ pub(crate) type Contents<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 /// A key is a path with `/` between its parts. Only a missing object gives an error of the kind `NotFound`, and no error
 /// has the kind `InvalidData`.
 pub(crate) trait Target: Send + Sync {
-    /// Returns the keys and the lengths of the objects below a folder, which need not exist. Leaves out the keys up to
+    /// Returns the keys and the lengths of the objects below a directory, which need not exist. Leaves out the keys up to
     /// `after`. Fails if the target is absent.
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>>;
 
@@ -47,7 +47,7 @@ pub(crate) trait Target: Send + Sync {
         std::thread::sleep(time);
     }
 
-    /// Removes what interrupted calls of [`create`](Self::create) in other processes have left below a folder.
+    /// Removes what interrupted calls of [`create`](Self::create) in other processes have left below a directory.
     fn remove_unfinished(&self, _directory: &str) -> io::Result<()> {
         Ok(())
     }
@@ -60,7 +60,7 @@ fn child_directory(directory: &str, key: &str) -> Option<String> {
 }
 
 impl Location {
-    /// The address of a folder in the target.
+    /// The address of a directory in the target.
     pub(super) fn below(&self, directory: &str) -> String {
         if directory.is_empty() { self.to_string() } else { format!("{self}/{directory}") }
     }
@@ -69,7 +69,7 @@ impl Location {
     pub(super) fn warnings(&self) -> Vec<String> {
         match self {
             Self::Directory(root) if root.is_relative() => vec![format!(
-                "--backup-to {self} is the folder {} on this machine: for a bucket, write s3://{self}",
+                "--backup-to {self} is the directory {} on this machine: for a bucket, write s3://{self}",
                 std::path::absolute(root).unwrap_or_else(|_| root.clone()).display()
             )],
             #[cfg(feature = "s3")]
@@ -78,7 +78,7 @@ impl Location {
         }
     }
 
-    /// Makes no request. A node passes its data folder, so that the target leaves enough disk space for it. Without one,
+    /// Makes no request. A node passes its data directory, so that the target leaves enough disk space for it. Without one,
     /// the calls outlast a short outage, because no loop repeats them.
     pub(crate) fn open(&self, data_dir: Option<&Path>) -> io::Result<Box<dyn Target>> {
         match self {
@@ -90,7 +90,7 @@ impl Location {
         }
     }
 
-    /// Creates the folder of the target, unless this node has used it before. A folder that has disappeared is probably
+    /// Creates the directory of the target, unless this node has used it before. A directory that has disappeared is probably
     /// on a disk that is not mounted, and a new one would hide that.
     pub(super) fn create_once(&self, data_dir: &Path) -> io::Result<()> {
         match self {

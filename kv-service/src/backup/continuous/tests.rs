@@ -42,24 +42,24 @@ struct Place {
 
 impl Place {
     fn new() -> Self {
-        let directory = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let location = Location::parse(directory.path()).expect("a path");
-        Self { target: location.open(None).expect("a folder opens"), location, directory }
+        Self { target: location.open(None).expect("a directory opens"), location, directory }
     }
 
     fn catalog(&self) -> Catalog {
-        Catalog::list(&*self.target, CLUSTER).expect("the folder exists")
+        Catalog::list(&*self.target, CLUSTER).expect("the directory exists")
     }
 
     fn chains(&self) -> Vec<Chain> {
-        self.catalog().merged(&*self.target).expect("the folder exists")
+        self.catalog().merged(&*self.target).expect("the directory exists")
     }
 
     fn entries(&self) -> Vec<Object> {
         self.chains()[0].entries().cloned().collect()
     }
 
-    /// Restores from a folder below the target, an hour from now.
+    /// Restores from a directory below the target, an hour from now.
     fn read_from(&self, below: &str, moment: &MomentArgs) -> Result<Backup, BackupError> {
         let opened = ContinuousBackup::open(&self.directory.path().join(below))?.expect("it has objects");
         opened.with_clock(Arc::new(|| system_ms() + 3_600_000)).read(moment, &|_| {})
@@ -90,7 +90,7 @@ impl Place {
         let mut found = (Vec::new(), Vec::new());
         for chain in self.chains() {
             let Survey { ranges, problems, .. } =
-                Survey::of(&reader, &chain, &self.chains(), listing).expect("the folder exists");
+                Survey::of(&reader, &chain, &self.chains(), listing).expect("the directory exists");
             found.0.extend(ranges.iter().map(|(first, last)| (first.revision, last.revision)));
             found.1.extend(reader.missing_full(&chain));
             found.1.extend(problems);
@@ -114,7 +114,7 @@ impl Place {
 
     fn retain_from(&self, cutoff: u64) {
         retention::apply(&*self.target, &mut Checks::default(), &self.catalog(), None, Some(cutoff))
-            .expect("the folder exists");
+            .expect("the directory exists");
     }
 }
 

@@ -143,7 +143,7 @@ impl ContinuousBackup {
         self.chains = all.into_iter().filter(|chain| self.cluster_of(chain) == cluster).collect();
         if self.chains.is_empty() {
             let reason = format!(
-                "the target has no folder of the running cluster {cluster}. An undo needs the backup of this cluster, \
+                "the target has no directory of the running cluster {cluster}. An undo needs the backup of this cluster, \
                  under that name. For the keys of another one, restore its backup beside this one, and use kvctl export"
             );
             return Err(BackupError::Options { reason });

@@ -1,4 +1,4 @@
-//! Reads the data folder of a stopped etcd, or the result of `etcdutl snapshot restore`.
+//! Reads the data directory of a stopped etcd, or the result of `etcdutl snapshot restore`.
 //!
 //! etcd commits its database every 100 ms, so the database can lack acknowledged writes. A takeover replays them from
 //! the log. For the offline commands, the log is only the proof that the database lacks none.
@@ -194,7 +194,7 @@ impl EtcdDirectory {
         let flags = self.restore_flags();
         let Some(position) = self.position_among_others() else {
             return format!(
-                "{doubt}. To keep all writes, start etcd on the folder {again}. To give up the last writes instead, {}",
+                "{doubt}. To keep all writes, start etcd on the directory {again}. To give up the last writes instead, {}",
                 unproven(&self.dir, &flags)
             );
         };
@@ -208,7 +208,7 @@ impl EtcdDirectory {
     pub(in crate::backup) fn position_among_others(&self) -> Option<String> {
         (self.members.len() != 1).then(|| {
             format!(
-                "the log ends with entry {} of term {}, and other members can have later ones: use the folder of the \
+                "the log ends with entry {} of term {}, and other members can have later ones: use the directory of the \
                  member with the highest term, and then the highest entry",
                 self.log.last_index, self.log.last_term
             )
@@ -241,7 +241,7 @@ fn database_path(dir: &Path) -> PathBuf {
 fn open_database(dir: &Path) -> Result<File, BackupError> {
     let path = database_path(dir);
     File::open(&path).map_err(|error| {
-        let advice = "check that this user can read it. If it is lost, move the folder member away, and restore a snapshot";
+        let advice = "check that this user can read it. If it is lost, move the directory member away, and restore a snapshot";
         unusable(dir, format!("cannot open {}: {error}; {advice}", path.display()))
     })
 }
@@ -271,7 +271,7 @@ fn read_between_commits<T>(
     outcome.map_err(|error| read_error(&database_path(dir), length, error))
 }
 
-/// The commands that restore a file in the place of etcd's data. They also work as root, and if the folder is a mount point.
+/// The commands that restore a file in the place of etcd's data. They also work as root, and if the directory is a mount point.
 fn restore(dir: &Path, file: &str, flags: &str) -> String {
     let old = shell_word(&unused_old_path(dir, MEMBER));
     let dir = shell_word(dir);

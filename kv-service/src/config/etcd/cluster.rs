@@ -59,7 +59,7 @@ pub(super) struct Members {
 }
 
 impl Members {
-    /// A node whose folder `is_initialised` accepts an outdated list, because etcd then does not read it.
+    /// A node whose directory `is_initialised` accepts an outdated list, because etcd then does not read it.
     pub(super) fn read(given: &Given, is_initialised: bool) -> Result<Self, String> {
         let mut own: Vec<_> = urls(given, OWN_URLS, Some(DEFAULT_PEER))?.into_iter().map(reachable).collect();
         let (mut listed, mut others) = (Vec::new(), Vec::<(String, Url)>::new());

@@ -1,4 +1,4 @@
-//! Finds out what a data folder contains, without changing it.
+//! Finds out what a data directory contains, without changing it.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use raft_core::fs::StdFs;
 use crate::node::data_dir::{DataDirectory, LOG, SNAPSHOTS};
 use crate::node::layout::{self, Contents};
 
-/// Fails for a folder in which a node would start with an empty store beside other data. A node that already keeps its
+/// Fails for a directory in which a node would start with an empty store beside other data. A node that already keeps its
 /// files beside those of etcd continues to start.
 pub(in crate::config) fn refuse_other_data(dir: &Path) -> Result<(), String> {
     match Contents::of(dir).objection(dir) {
@@ -16,7 +16,7 @@ pub(in crate::config) fn refuse_other_data(dir: &Path) -> Result<(), String> {
     }
 }
 
-/// Whether the folder has joined a cluster or was restored, so that it knows the members.
+/// Whether the directory has joined a cluster or was restored, so that it knows the members.
 pub(super) fn is_initialised(dir: &Path) -> bool {
     let data = layout::data(dir);
     layout::needs_takeover(dir)

@@ -23,7 +23,7 @@ fn check(input: &[u8]) -> bool {
     let words: Vec<_> = set().map(|flag| word(flag.name)).collect();
     let flags = Given::from_arguments(&words).expect("a value of the file is valid on the command line");
     set().for_each(|flag| assert_eq!(flags.text(flag.name), given.text(flag.name)));
-    // The translation reads the data folder, so the input must not choose it.
+    // The translation reads the data directory, so the input must not choose it.
     let dir = table::find("data-dir").expect("etcd has this flag");
     given.set(dir, "/dev/null", String::new()).expect("each text is valid");
     if !may_resolve_names(&given) {

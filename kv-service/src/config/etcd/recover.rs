@@ -40,7 +40,7 @@ pub(in crate::config) fn split(
     let is_set = |wanted: &[&str]| {
         variables.iter().any(|(name, value)| wanted.iter().any(|it| name == it) && !value.is_empty())
     };
-    // The variables of etcd count only if nothing else selects a folder.
+    // The variables of etcd count only if nothing else selects a directory.
     let has_variables = others.is_empty()
         && is_set(&["ETCD_DATA_DIR", "ETCD_NAME", "ETCD_CONFIG_FILE"])
         && !is_set(&["KV_DIR", "KV_CONFIG"])

@@ -73,7 +73,7 @@ pub struct RestoreArgs {
     /// The names and the peer addresses of the new cluster. Empty without the flags of `etcdutl`.
     #[arg(skip)]
     pub members: Vec<(String, String)>,
-    /// Whether the data belongs below the folder `member`, as in a new folder of `kvd etcd`.
+    /// Whether the data belongs below the directory `member`, as in a new directory of `kvd etcd`.
     #[arg(skip)]
     pub nests: bool,
 }
@@ -122,7 +122,7 @@ impl RestoreArgs {
     }
 
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
-        let log = self.wal_dir.as_ref().map(|_| "ignoring --wal-dir: the log is in the data folder");
+        let log = self.wal_dir.as_ref().map(|_| "ignoring --wal-dir: the log is in the data directory");
         let map = self
             .initial_memory_map_size
             .map(|_| "ignoring --initial-memory-map-size: the store is in memory");

@@ -71,7 +71,7 @@ impl Translation {
         if let Some(dir) = given.text("wal-dir") {
             own.set("etcd-wal-dir", dir, given.origin("wal-dir"));
             own.notes.push(format!(
-                "{} matters only for a takeover: kvd has its log in the data folder",
+                "{} matters only for a takeover: kvd has its log in the data directory",
                 given.origin("wal-dir")
             ));
         }
@@ -162,7 +162,7 @@ impl Translation {
                 }
                 Treatment::Refused(_) if flag.kind != Kind::Text && matches!(text, "false" | "off") => {}
                 Treatment::RefusedAtFirst(_) if is_initialised => {
-                    self.notes.push(format!("ignoring {origin}: the data folder lists the members"));
+                    self.notes.push(format!("ignoring {origin}: the data directory lists the members"));
                 }
                 Treatment::Refused(reason) | Treatment::RefusedAtFirst(reason) => {
                     return Err(format!("{origin} is refused: {reason}"));

@@ -29,7 +29,7 @@ fn unpack(fixture: &str) -> TempDir {
     dir
 }
 
-/// Copies the folder of the fixture's first node to a simulated disk.
+/// Copies the directory of the fixture's first node to a simulated disk.
 fn disk(fixture: &TempDir) -> SimFs {
     let disk = SimFs::new(1);
     for directory in [LOG, SNAPSHOTS] {

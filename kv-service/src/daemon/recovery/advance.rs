@@ -2,7 +2,7 @@
 //!
 //! Clients have seen revisions, fencing tokens and lease ids that the survivor has missed. So the node applies its
 //! whole log, advances the store as a restore does, and saves the result as a snapshot. The command cannot do
-//! this itself, because it also recovers folders of other state machines.
+//! this itself, because it also recovers directories of other state machines.
 //!
 //! Invariant (advance before serving): the file `recovered-…` is durable before the recovery, and is removed
 //! only after the snapshot is durable. After a crash in between, the store advances again, which is harmless.

@@ -94,7 +94,7 @@ async fn force<F: Fs>(
     tracing::warn!(
         %new_cluster, %last, ?dropped,
         "this node is now the only voter of a new cluster. Writes that only the dropped members have are lost. Remove \
-         --force-new-cluster, and add the other nodes with empty data folders"
+         --force-new-cluster, and add the other nodes with empty data directories"
     );
     Ok(())
 }

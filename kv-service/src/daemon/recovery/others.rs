@@ -60,7 +60,7 @@ pub enum Alive {
     },
     /// Another node was already recovered.
     #[error(
-        "{by} answers and was already recovered, as cluster {cluster_id}: move this folder aside, because it can have \
+        "{by} answers and was already recovered, as cluster {cluster_id}: move this directory aside, because it can have \
          writes that the other one lacks, and add this node to that cluster with an empty one"
     )]
     WentOn {
@@ -71,12 +71,12 @@ pub enum Alive {
     },
     /// This node has learned earlier that another node was recovered.
     #[error(
-        "{} records that another member was already recovered: move this folder aside, because it can have writes that \
+        "{} records that another member was already recovered: move this directory aside, because it can have writes that \
          the other one lacks, and add this node to that member's cluster with an empty one. (If that cluster is permanently lost, add --others-are-lost)",
         file.display()
     )]
     Superseded {
-        /// The file in the data folder that records it.
+        /// The file in the data directory that records it.
         file: PathBuf,
     },
     /// A majority of the voters can elect a leader.

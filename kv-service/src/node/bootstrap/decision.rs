@@ -1,5 +1,5 @@
 //! Decides what a node does at its start, for `kvd run`, `kvd etcd` and `Replica`. The decision is a pure function
-//! of the data folder, the flags and the answers of other nodes. The table in docs/members.md comes from it.
+//! of the data directory, the flags and the answers of other nodes. The table in docs/members.md comes from it.
 //!
 //! Invariant (one-founder): of all nodes with the same list, only one writes a first configuration. That node is the
 //! founder: the node whose listed address is the first in sorted order. The founder waits until all listed nodes are
@@ -36,7 +36,7 @@ pub(crate) const LONE_FOUNDER_WAIT: Duration = Duration::from_millis(1200);
 /// How long a member waits for the other nodes. A node that does not answer must not delay the start for long.
 const MEMBER_WAIT: Duration = Duration::from_secs(1);
 
-/// What the data folder contains.
+/// What the data directory contains.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Directory<'a> {
     /// No cluster. The node can still replace its id by a reserved one.
@@ -111,7 +111,7 @@ pub(crate) fn decide(facts: Facts<'_>) -> Decision {
     }
 }
 
-/// Decides the id of a node with an empty folder.
+/// Decides the id of a node with an empty directory.
 fn claim(Facts { rules, own, answers, .. }: Facts<'_>) -> Decision {
     match rules.reserved_id {
         ReservedId::Never => Decision::Run(own.id),
@@ -249,7 +249,7 @@ fn other_cluster_listed(
     None
 }
 
-/// Whether the cluster needs a newer program, or the folder belongs to another member.
+/// Whether the cluster needs a newer program, or the directory belongs to another member.
 fn unfit(rules: Rules, own: &Introduction, members: &Configuration) -> Option<Objection> {
     if members.cluster_version() > crate::CLUSTER_VERSION {
         return Some(Objection::TooOld { found: crate::CLUSTER_VERSION, needed: members.cluster_version() });

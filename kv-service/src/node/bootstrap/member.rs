@@ -24,7 +24,7 @@ use crate::node::remedies::RemedyTexts;
 /// The time limit of [`look_ahead`]. [`resume`] repeats its checks.
 const LOOK_AHEAD: Duration = Duration::from_millis(500);
 
-/// Makes the checks of [`resume`] that need no list of members. Opening the log writes to it, and a mistyped folder
+/// Makes the checks of [`resume`] that need no list of members. Opening the log writes to it, and a mistyped directory
 /// should stay unchanged.
 pub(crate) async fn look_ahead<F: Fs>(
     directory: &DataDirectory<F>,
@@ -37,7 +37,7 @@ pub(crate) async fn look_ahead<F: Fs>(
     judged.map_or(Ok(()), |judged| judged.map(drop))
 }
 
-/// Fails if the node must not run with this folder. Otherwise adds its earlier clusters to `local`, and returns them.
+/// Fails if the node must not run with this directory. Otherwise adds its earlier clusters to `local`, and returns them.
 pub(crate) async fn resume<F: Fs>(
     directory: &DataDirectory<F>,
     members: Option<&Configuration>,

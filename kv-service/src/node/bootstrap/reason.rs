@@ -104,7 +104,7 @@ impl Reason {
     pub(super) fn explain(&self, words: &RemedyTexts, origin: Origin) -> String {
         let correct = match origin {
             Origin::Restore => {
-                "empty the folders, and restore all members again with a corrected --initial-cluster"
+                "empty the directories, and restore all members again with a corrected --initial-cluster"
                     .to_owned()
             }
             Origin::Flags => format!("correct {} on every node", words.list),
@@ -160,20 +160,20 @@ impl Reason {
         match self {
             Self::Called { caller, cluster_id, expected } => format!(
                 "{caller} of cluster {cluster_id} expects its member {expected} at the address of this node, so this \
-                 node creates no cluster of its own. If it has lost its data folder, {PUT_BACK} list the other members \
+                 node creates no cluster of its own. If it has lost its data directory, {PUT_BACK} list the other members \
                  in {}, and {}. If that cluster has ended, restart this node. To create an empty cluster \
                  nevertheless, {}",
                 words.list, words.replace, words.create_at_once
             ),
             Self::NoReservation { address, why } => format!(
                 "the node listed as {address} cannot tell this node its reserved id ({why}): start a majority of its \
-                 cluster, or correct {}. If a majority has lost its data, keep the folder of that node, stop this one, and \
+                 cluster, or correct {}. If a majority has lost its data, keep the directory of that node, stop this one, and \
                  see kvd recover --help",
                 words.list
             ),
             Self::Stranger { peer, address, cluster_id, objection } => format!(
                 "{peer} at {address} belongs to cluster {cluster_id}, but this node is not a member of it. It serves no \
-                 requests until it is added. If it is new, {}. If it is a member that has lost its data folder, \
+                 requests until it is added. If it is new, {}. If it is a member that has lost its data directory, \
                  {PUT_BACK} {}. The reason from that node: {objection}",
                 words.add_new, words.replace
             ),
@@ -183,12 +183,12 @@ impl Reason {
             ),
             Self::OtherToken { peer, address, cluster_id } => format!(
                 "{peer} at {address} belongs to cluster {cluster_id}, and has another cluster token. To create a new \
-                 cluster, start that node with an empty data folder and the token of this node. To join its cluster, {}",
+                 cluster, start that node with an empty data directory and the token of this node. To join its cluster, {}",
                 words.add_new
             ),
             Self::NotRestored { address } => format!(
                 "the node at {address} belongs to a cluster that does not list this restored node. If that lasts, stop \
-                 and restore all members, or empty this node's data folder and add it as a new member"
+                 and restore all members, or empty this node's data directory and add it as a new member"
             ),
             _ => "this node lists only itself, and checks whether a cluster expects a member at its address"
                 .to_owned(),
@@ -241,7 +241,7 @@ pub(crate) enum Objection {
         address: String,
         expected: ClusterId,
     },
-    /// The cluster `own` was recovered without this node. Without a survivor, the folder says so.
+    /// The cluster `own` was recovered without this node. Without a survivor, the directory says so.
     Superseded {
         own: ClusterId,
         by: Option<Survivor>,
@@ -267,14 +267,14 @@ impl Objection {
                  this node with the variables that it prints"
             ),
             Self::Bootstrapped { id, name } => format!(
-                "member {name} ({id}) at this peer address has already been bootstrapped, with another data folder. \
-                 This node lacks that member's votes and writes, so it cannot take its place. Put back that folder in \
+                "member {name} ({id}) at this peer address has already been bootstrapped, with another data directory. \
+                 This node lacks that member's votes and writes, so it cannot take its place. Put back that directory in \
                  its latest state, never an older copy. Otherwise, {}",
                 words.replace
             ),
             Self::RestoredAgain { address, cluster_id, id } => format!(
                 "the node at {address} runs cluster {cluster_id}, whose member {id} has this node's name, and has \
-                 already been bootstrapped. A restored folder lacks that member's votes and writes. To go back to the \
+                 already been bootstrapped. A restored directory lacks that member's votes and writes. To go back to the \
                  snapshot, stop and restore all members. To replace only this member: {}",
                 words.replace
             ),
@@ -293,10 +293,10 @@ pub(super) fn superseded(dir: &Path, words: &RemedyTexts, own: ClusterId, by: Op
         },
     );
     format!(
-        "this node's cluster has ended: {recovered}, so cluster {own} must not serve. The folder keeps its data, which \
+        "this node's cluster has ended: {recovered}, so cluster {own} must not serve. The directory keeps its data, which \
          can include acknowledged writes that the new cluster lacks. To keep them and continue the old cluster, stop the \
          recovered node, remove the file {} on each old member, and start these. To join the new cluster instead, keep \
-         a copy of the folder, and {}",
+         a copy of the directory, and {}",
         dir.join(superseded_file(own)).display(),
         words.rejoin
     )
@@ -307,8 +307,8 @@ pub(super) fn outlived(words: &RemedyTexts, Survivor { peer, address, cluster_id
     format!(
         "the learner {peer} at {address} was recovered as cluster {cluster_id}. This cluster has a quorum and continues, \
          so two clusters serve. If that node has replaced this cluster, it has the newer writes: stop the members of this \
-         one. If it was a drill, stop that node, keep a copy of its folder, and remove its member. Then start it with an \
-         empty folder, and {}",
+         one. If it was a drill, stop that node, keep a copy of its directory, and remove its member. Then start it with an \
+         empty directory, and {}",
         words.add_new
     )
 }

@@ -1,4 +1,4 @@
-//! The errors that prevent the use of a data folder.
+//! The errors that prevent the use of a data directory.
 
 use std::fmt;
 use std::io;
@@ -9,40 +9,40 @@ use raft_snapshot::FileError;
 
 use crate::node::remedies::{PUT_BACK, RemedyTexts};
 
-/// The reason why a data folder cannot be used. The program may have created the folder and its
+/// The reason why a data directory cannot be used. The program may have created the directory and its
 /// lock file, but has changed nothing else.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FolderError {
     /// The operating system has refused an operation.
-    #[error("data folder: cannot {doing} {}: {source}; {advice}", path.display())]
+    #[error("data directory: cannot {doing} {}: {source}; {advice}", path.display())]
     Io {
         /// The operation that failed.
         doing: &'static str,
-        /// The path of the file or folder.
+        /// The path of the file or directory.
         path: PathBuf,
         /// The error of the operating system.
         source: io::Error,
         /// Advice for the operator.
         advice: &'static str,
     },
-    /// Another process uses the folder.
-    #[error("data folder {}: in use by another process; stop that process, or choose another --dir", path.display())]
+    /// Another process uses the directory.
+    #[error("data directory {}: in use by another process; stop that process, or choose another --dir", path.display())]
     InUse {
-        /// The path of the data folder.
+        /// The path of the data directory.
         path: PathBuf,
     },
-    /// A newer program has written to the folder.
+    /// A newer program has written to the directory.
     #[error(
-        "data folder {}: has format {found}, but this program reads only formats up to {newest}; nothing was changed: \
+        "data directory {}: has format {found}, but this program reads only formats up to {newest}; nothing was changed: \
          upgrade this program",
         path.display()
     )]
     #[non_exhaustive]
     Newer {
-        /// The path of the data folder.
+        /// The path of the data directory.
         path: PathBuf,
-        /// The format that the folder states.
+        /// The format that the directory states.
         found: u32,
         /// The newest format that this program reads.
         newest: u32,
@@ -61,15 +61,15 @@ pub enum FolderError {
     /// The log starts after the end of the newest valid snapshot, and no other node is known to have the
     /// entries in between.
     #[error(
-        "data folder {}: the log starts after entry {base}, but the newest intact snapshot ends at entry {whole}, so a \
+        "data directory {}: the log starts after entry {base}, but the newest intact snapshot ends at entry {whole}, so a \
          snapshot is damaged or missing{}. Nothing was changed. If other members can elect a leader, start this node \
          with their peer addresses in --join, and the leader sends a new snapshot. Otherwise, put back the snapshot file, \
          run kvd recover on another member, or see kvd snapshot restore --help. Put back only that file, never an older \
-         copy of the folder: it lacks votes and acknowledged writes",
+         copy of the directory: it lacks votes and acknowledged writes",
         path.display(), Besides(.damaged)
     )]
     SnapshotLost {
-        /// The path of the data folder.
+        /// The path of the data directory.
         path: PathBuf,
         /// The entry before the first one in the log.
         base: EntryId,
@@ -81,7 +81,7 @@ pub enum FolderError {
     /// There are snapshots, but no log.
     #[error("{}", missing_log(.path, .whole.as_ref(), .damaged, RemedyTexts::KVD))]
     LogMissing {
-        /// The path of the data folder.
+        /// The path of the data directory.
         path: PathBuf,
         /// The last entry of the newest valid snapshot.
         whole: Option<EntryId>,
@@ -134,7 +134,7 @@ fn missing_log(path: &Path, whole: Option<&EntryId>, damaged: &[FileError], word
     let snapshot =
         whole.map_or_else(|| "a snapshot".to_owned(), |last| format!("a snapshot of entry {last}"));
     format!(
-        "data folder {}: there is {snapshot} but no log: this node's term and vote are lost{}. Nothing was changed: \
+        "data directory {}: there is {snapshot} but no log: this node's term and vote are lost{}. Nothing was changed: \
          {PUT_BACK} {}",
         path.display(),
         Besides(damaged),

@@ -1,7 +1,7 @@
-//! Creates the data folder of a new cluster from a saved state.
+//! Creates the data directory of a new cluster from a saved state.
 //!
-//! All files are written to a temporary folder, and then moved into the data folder: first the snapshot, then the log.
-//! A node refuses a folder with a snapshot but no log, so it never starts from a partly restored state.
+//! All files are written to a temporary directory, and then moved into the data directory: first the snapshot, then the log.
+//! A node refuses a directory with a snapshot but no log, so it never starts from a partly restored state.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,22 +18,22 @@ use super::{
     DataDirectory, FORMAT, FolderError, LOG, Peers, SNAPSHOTS, Transition, error_sinks, mint_cluster_id,
 };
 
-/// The folder that contains the new files until they are complete.
+/// The directory that contains the new files until they are complete.
 const UNFINISHED: &str = "restore.part";
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FoundingError {
     #[error(transparent)]
     Folder(#[from] FolderError),
-    #[error("data folder {}: has data; nothing was changed: move it away, or choose another folder", path.display())]
+    #[error("data directory {}: has data; nothing was changed: move it away, or choose another directory", path.display())]
     NotEmpty { path: PathBuf },
-    #[error("data folder {}: cannot {doing}: {source}; check the disk, and empty the folder", path.display())]
+    #[error("data directory {}: cannot {doing}: {source}; check the disk, and empty the directory", path.display())]
     Write { doing: &'static str, path: PathBuf, source: io::Error },
-    #[error("data folder {}: {reason}; check the disk, and repeat the restore", path.display())]
+    #[error("data directory {}: {reason}; check the disk, and repeat the restore", path.display())]
     Store { path: PathBuf, reason: StoreError },
 }
 
-/// Creates the data folder `dir`. `write` gets this folder, and the temporary one for the log and the snapshot.
+/// Creates the data directory `dir`. `write` gets this directory, and the temporary one for the log and the snapshot.
 pub(crate) fn fill<T, E: From<FoundingError>>(
     dir: &Path,
     write: impl FnOnce(&DataDirectory, &Path) -> Result<T, E>,
@@ -70,9 +70,9 @@ fn publish(directory: &DataDirectory) -> Result<(), FoundingError> {
     directory.add_format(FORMAT)?;
     for name in [SNAPSHOTS, LOG] {
         fs::rename(unfinished.join(name), dir.join(name)).map_err(failed("rename the new files", dir))?;
-        StdFs.sync_dir(dir).map_err(failed("sync the folder", dir))?;
+        StdFs.sync_dir(dir).map_err(failed("sync the directory", dir))?;
     }
-    fs::remove_dir_all(&unfinished).map_err(failed("remove the temporary folder", dir))
+    fs::remove_dir_all(&unfinished).map_err(failed("remove the temporary directory", dir))
 }
 
 /// Writes the term, the id of a new cluster, and the state after `last`. `member` returns the only voter and its note. Its
@@ -98,7 +98,7 @@ pub(crate) fn write_alone(
     Ok((member, cluster))
 }
 
-/// Gives a folder without entries a snapshot, and a log that starts after it.
+/// Gives a directory without entries a snapshot, and a log that starts after it.
 pub(crate) fn write_first_snapshot<F: Fs>(
     directory: &DataDirectory<F>,
     log: &LogOptions,

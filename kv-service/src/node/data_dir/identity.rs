@@ -1,7 +1,7 @@
-//! Changes the folder of a node that has no cluster yet: gives it a reserved id, or marks it as restored.
+//! Changes the directory of a node that has no cluster yet: gives it a reserved id, or marks it as restored.
 //!
 //! Invariant (adopted before running): the file `adopted-…` exists only until the log has the reserved id, and
-//! the node runs only after that file is durably removed. So a folder that loses its log later has neither the id
+//! the node runs only after that file is durably removed. So a directory that loses its log later has neither the id
 //! nor the ticket with which the node has claimed it.
 
 use std::io::{self, ErrorKind};
@@ -24,7 +24,7 @@ impl<F: Fs> DataDirectory<F> {
         self.complete_adoption(options)
     }
 
-    /// Completes [`adopt`](Self::adopt), also after a crash. Does nothing in other folders.
+    /// Completes [`adopt`](Self::adopt), also after a crash. Does nothing in other directories.
     pub(crate) fn complete_adoption(&self, options: &LogOptions) -> Result<(), FolderError> {
         // A killed process may have created or removed the file without a sync.
         self.sync(&self.path)?;
@@ -61,7 +61,7 @@ impl<F: Fs> DataDirectory<F> {
         unless_missing(read.map(Some)).map_err(failed(
             "read the file",
             &path,
-            "empty the folder, and restore again",
+            "empty the directory, and restore again",
         ))
     }
 
@@ -70,7 +70,7 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     pub(super) fn list(&self, dir: &Path) -> Result<Vec<String>, FolderError> {
-        unless_missing(self.fs.read_dir(dir)).map_err(failed("list the folder", dir, ALLOW_ACCESS))
+        unless_missing(self.fs.read_dir(dir)).map_err(failed("list the directory", dir, ALLOW_ACCESS))
     }
 
     pub(super) fn remove(&self, dir: &Path, name: &str) -> Result<(), FolderError> {
@@ -80,7 +80,7 @@ impl<F: Fs> DataDirectory<F> {
     }
 
     fn sync(&self, dir: &Path) -> Result<(), FolderError> {
-        self.fs.sync_dir(dir).map_err(failed("sync the folder", dir, ALLOW_ACCESS))
+        self.fs.sync_dir(dir).map_err(failed("sync the directory", dir, ALLOW_ACCESS))
     }
 }
 

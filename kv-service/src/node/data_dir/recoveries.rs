@@ -1,4 +1,4 @@
-//! What a folder knows about recoveries. Each fact is an empty file, whose name contains the id of a cluster. Such a
+//! What a directory knows about recoveries. Each fact is an empty file, whose name contains the id of a cluster. Such a
 //! file appears atomically, and older programs ignore it.
 
 use raft_core::fs::Fs;

@@ -3,7 +3,7 @@
 //! ```text
 //! file   version u8 = 1 | value (postcard) | CRC-32 of both, u32
 //! ```
-//! They are not part of the folder's format: older programs ignore them, and a node runs without them. So a file that
+//! They are not part of the directory's format: older programs ignore them, and a node runs without them. So a file that
 //! cannot be read or written causes only a warning.
 
 use std::fmt;
@@ -20,7 +20,7 @@ use super::{DataDirectory, SmallFile};
 
 const VERSION: u8 = 1;
 
-/// The side files of one folder. Clones use the same folder, and do not hold its lock.
+/// The side files of one directory. Clones use the same directory, and do not hold its lock.
 #[derive(Clone)]
 pub(crate) struct SideFiles {
     fs: Arc<dyn WholeFiles>,

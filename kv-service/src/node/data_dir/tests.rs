@@ -43,7 +43,7 @@ fn a_directory_cannot_be_created_inside_a_file() {
 #[test]
 fn the_names_of_existing_directories_are_made_durable_too() {
     let fs = SimFs::new(7);
-    // Another process created the folder, and was killed before it synced the parent folder.
+    // Another process created the directory, and was killed before it synced the parent directory.
     fs.create_dir_all(Path::new("/a/b/data")).unwrap();
     for path in ["/a/b/data", "/a/b/data/"] {
         make_directory(&fs, Path::new(path)).unwrap();

@@ -44,7 +44,7 @@ pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<Mem
 }
 
 /// The node that waits at `address` to be added under its own id. In etcd's order, a node that runs there is a
-/// removed member whose folder is about to be emptied.
+/// removed member whose directory is about to be emptied.
 async fn newcomer(service: &Service, address: &str) -> Option<Applicant> {
     if service.parts().profile.is_like_etcd {
         return None;

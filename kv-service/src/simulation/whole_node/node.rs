@@ -94,7 +94,7 @@ struct SimHost {
     target: SimTarget,
 }
 
-/// Creates the folder in advance, because the node would choose a random id.
+/// Creates the directory in advance, because the node would choose a random id.
 fn new_disk(config: &Config, seed: u64, id: NodeId) -> SimFs {
     let fs = SimFs::new(seed);
     fs.create_dir_all(&config.dir).unwrap();
@@ -176,7 +176,7 @@ impl Node {
         (self.fs, self.disk) = disk;
     }
 
-    /// The node and the cluster of the data folder.
+    /// The node and the cluster of the data directory.
     pub(super) fn identity(&self) -> (NodeId, Option<ClusterId>) {
         DataDirectory::identify(&self.fs, &self.config.dir).unwrap().unwrap()
     }

@@ -40,12 +40,12 @@ impl S3Server {
             .filter(|path| path.is_file())
             .or_else(|| crate::testkit::programs::find("weed"))?;
         let (directory, addresses) =
-            (tempfile::tempdir().expect("a folder"), free_addresses(2 * SERVICES.len()));
+            (tempfile::tempdir().expect("a directory"), free_addresses(2 * SERVICES.len()));
         let (host, _) = split(&addresses[0]);
         let created =
             kvctl().args(["cert", "node", "s3", "--host", host, "--dir"]).arg(directory.path()).output();
         assert!(created.is_ok_and(|output| output.status.success()));
-        fs::write(directory.path().join("s3.json"), IDENTITIES).expect("the folder is writable");
+        fs::write(directory.path().join("s3.json"), IDENTITIES).expect("the directory is writable");
 
         let mut weed = Command::new(program);
         weed.args([
@@ -63,7 +63,7 @@ impl S3Server {
             weed.arg(format!("-{service}.port={}", split(&addresses[at]).1));
             weed.arg(format!("-{service}.port.grpc={}", split(&addresses[at + SERVICES.len()]).1));
         }
-        let log = File::create(directory.path().join("log")).expect("the folder is writable");
+        let log = File::create(directory.path().join("log")).expect("the directory is writable");
         weed.current_dir(&directory).stdout(log.try_clone().expect("a descriptor")).stderr(log);
         let server = Self { process: weed.spawn().expect("the server starts"), directory, addresses };
         let mut client = kvd();

@@ -115,13 +115,13 @@ async fn voters_report_a_recovered_learner_and_stop_for_it_only_if_they_were_los
     }
 }
 
-/// Returns a stopped node with a copy of the folder of the third member.
+/// Returns a stopped node with a copy of the directory of the third member.
 async fn copy_of_third(cluster: &mut Cluster) -> Node {
     let directory = cluster.scratch().join("staging");
     let addresses = free_addresses(2);
     let copy =
         Node::new(&cluster.nodes[2].program, &directory, "n3".to_owned(), &addresses[0], &addresses[1]);
-    fs::create_dir(&directory).expect("the folder is new");
+    fs::create_dir(&directory).expect("the directory is new");
     cluster.nodes[2].kill();
     copy_directory(&cluster.nodes[2].dir, &copy.dir);
     cluster.nodes[2].start();
@@ -135,7 +135,7 @@ async fn a_caught_copy_forms_no_majority_with_a_member_that_was_away() {
     let mut copy = copy_of_third(&mut cluster).await;
     cluster.nodes[1].kill();
     copy.start();
-    notes(&copy, "a copy of the data folder of member n3").await;
+    notes(&copy, "a copy of the data directory of member n3").await;
     eventually("the stored refusal", async || copy.dir.join("addresses").exists().then_some(())).await;
     cluster.client().put("key", "new").await.unwrap();
 
@@ -162,7 +162,7 @@ async fn a_caught_copy_stays_refused_after_a_reset_to_its_image() {
         }
         copy_directory(&copy.dir, &image);
         copy.start();
-        notes(&cluster.nodes[1], "a copy of the data folder of member n3").await;
+        notes(&cluster.nodes[1], "a copy of the data directory of member n3").await;
         assert!(cluster.nodes[1].terminate().await.success());
         copy.kill();
         cluster.client().put("key", "new").await.unwrap();
@@ -182,7 +182,7 @@ async fn a_copy_of_a_member_stays_refused_until_its_address_is_recorded() {
     let mut copy = copy_of_third(&mut cluster).await;
     copy.start_with(&["--etcd-membership"]);
     for node in &cluster.nodes[..2] {
-        notes(node, "a copy of the data folder of member n3").await;
+        notes(node, "a copy of the data directory of member n3").await;
         eventually("the stored address", async || node.dir.join("addresses").exists().then_some(())).await;
     }
     says(&cluster.kvctl(&["doctor", "--seconds", "0"]).await.out, &[&copy.peer, "etcdctl member update"]);
@@ -262,7 +262,7 @@ async fn no_node_is_ready_while_the_disks_of_a_majority_hang() {
     }
 }
 
-/// Starts all nodes, of which only the first one campaigns. So each run of the same folders has the same term.
+/// Starts all nodes, of which only the first one campaigns. So each run of the same directories has the same term.
 async fn run_and_put(cluster: &mut Cluster, value: &str) {
     cluster.nodes.iter_mut().rev().for_each(Node::start);
     cluster.client().put("key", value.to_owned()).await.expect("the cluster serves");

@@ -205,7 +205,7 @@ async fn a_forgotten_conversion_is_an_error_that_names_the_data() {
     replica.execute(&(1, 2)).await.unwrap();
     let entry = format!("the command in entry {}", replica.node().read_index().await.unwrap());
     replica.stop().await.unwrap();
-    // A folder of release 0.1.3 has no record of the types.
+    // A directory of release 0.1.3 has no record of the types.
     let forget_types = || std::fs::remove_file(site.dir.path().join("types")).unwrap();
     forget_types();
     async fn reason<A: Application + Default>(site: &Site) -> String {
@@ -222,7 +222,7 @@ async fn a_forgotten_conversion_is_an_error_that_names_the_data() {
         assert!(reason.contains(&entry) && reason.contains(words), "{reason}");
     }
 
-    // None of these programs has changed the folder.
+    // None of these programs has changed the directory.
     let replica = first().await;
     assert_eq!(state(&replica).await.0, [(1, 2)]);
     take_snapshot(&replica).await;

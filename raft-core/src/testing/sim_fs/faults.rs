@@ -10,7 +10,7 @@ use crate::testing::dice::draw_below;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum OperationKind {
-    /// [`Fs::create_dir_all`](crate::fs::Fs::create_dir_all), when a folder was missing.
+    /// [`Fs::create_dir_all`](crate::fs::Fs::create_dir_all), when a directory was missing.
     CreateDir,
     /// [`Fs::create_new`](crate::fs::Fs::create_new), and [`Fs::lock`](crate::fs::Fs::lock) of a new file.
     CreateFile,
@@ -33,7 +33,7 @@ pub enum OperationKind {
 pub struct Operation {
     /// The kind of the operation.
     pub kind: OperationKind,
-    /// The file or folder, with the path that the caller used to open it.
+    /// The file or directory, with the path that the caller used to open it.
     pub path: PathBuf,
 }
 

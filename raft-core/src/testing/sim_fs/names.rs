@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Node(pub(super) u64);
 
-/// The file or folder that a path names.
+/// The file or directory that a path names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Entry {
     Directory,
@@ -21,16 +21,16 @@ struct Change {
     entry: Entry,
     removed: Option<PathBuf>,
     added: Option<PathBuf>,
-    /// The folders that must still be synced before this change is durable.
+    /// The directories that must still be synced before this change is durable.
     waits_for: BTreeSet<PathBuf>,
 }
 
-/// The files and folders by their absolute path.
+/// The files and directories by their absolute path.
 type Entries = BTreeMap<PathBuf, Entry>;
 
 /// All names on a disk.
 ///
-/// Invariant (names): applying the `pending` changes to `durable` gives `cached`, unless a sync of a folder
+/// Invariant (names): applying the `pending` changes to `durable` gives `cached`, unless a sync of a directory
 /// has failed.
 #[derive(Clone)]
 pub(super) struct Names {
@@ -51,7 +51,7 @@ impl Names {
         self.cached.get(path).copied()
     }
 
-    /// The file or folder at `path`, if it exists. Fails if the folder that should contain it does not exist.
+    /// The file or directory at `path`, if it exists. Fails if the directory that should contain it does not exist.
     pub(super) fn find(&self, path: &Path) -> io::Result<Option<Entry>> {
         let above = path.ancestors().skip(1).find_map(|above| Some((above, self.get(above)?)));
         match above {
@@ -61,7 +61,7 @@ impl Names {
         }
     }
 
-    /// All files and folders under a folder, with their paths relative to this folder.
+    /// All files and directories under a directory, with their paths relative to this directory.
     pub(super) fn below(&self, directory: &Path) -> io::Result<impl Iterator<Item = (&Path, Entry)>> {
         match self.find(directory)?.ok_or(ErrorKind::NotFound)? {
             Entry::Directory => {}
@@ -71,7 +71,7 @@ impl Names {
         Ok(entries.filter_map(move |(path, entry)| Some((path.strip_prefix(directory).ok()?, *entry))))
     }
 
-    /// Adds, moves or removes a directory entry. The change is durable once all affected folders are synced.
+    /// Adds, moves or removes a directory entry. The change is durable once all affected directories are synced.
     pub(super) fn change(&mut self, entry: Entry, removed: Option<PathBuf>, added: Option<PathBuf>) {
         let directories = removed.iter().chain(&added).filter_map(|path| path.parent());
         let waits_for = directories.map(Path::to_owned).collect();

@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{NodeLabel, ProtocolRange};
 
-/// Advice to the operator about a lost data folder. An older copy of the folder is unsafe: it may lack the
+/// Advice to the operator about a lost data directory. An older copy of the directory is unsafe: it may lack the
 /// node's newest vote, so the node could vote twice in one term.
-const LOST_DIRECTORY: &str = "put back the folder in its latest state, never an older copy: an older copy lacks votes and \
+const LOST_DIRECTORY: &str = "put back the directory in its latest state, never an older copy: an older copy lacks votes and \
     acknowledged entries. If that is impossible, the cluster continues without the node while a majority is up";
 
 /// Advice to the operator about a node that is not a member.
@@ -50,14 +50,14 @@ pub enum Refusal {
     },
     /// The node has connected to itself.
     #[error(
-        "the node connected to itself: correct the peer's address; or, if this data folder is a copy of another \
-         node's, remove the copy and start with an empty folder"
+        "the node connected to itself: correct the peer's address; or, if this data directory is a copy of another \
+         node's, remove the copy and start with an empty directory"
     )]
     SameNode,
     /// The two nodes belong to different clusters.
     #[error(
         "the sender belongs to cluster {sender}, the receiver to cluster {receiver}: correct the address, or the \
-         data folder of one of them"
+         data directory of one of them"
     )]
     WrongCluster {
         /// The sender's cluster.
@@ -68,7 +68,7 @@ pub enum Refusal {
     /// The node at this address is not the one that the sender expects.
     #[error(
         "the sender expects {}, but another node answers at this address. If the expected node has moved, correct its \
-         address. If its data folder was replaced, {LOST_DIRECTORY}. {NEW_MEMBER}",
+         address. If its data directory was replaced, {LOST_DIRECTORY}. {NEW_MEMBER}",
         .meant.map_or("no particular node".to_owned(), |meant| format!("node {meant}"))
     )]
     WrongReceiver {
@@ -92,7 +92,7 @@ pub enum Refusal {
     /// Another process has the id of the node at `address`, and was there first. Only a node that states its process
     /// gets this refusal, so older programs never have to decode it.
     #[error(
-        "the node at {address} runs with a copy of the data folder of the member at {original}: stop the copy. If the \
+        "the node at {address} runs with a copy of the data directory of the member at {original}: stop the copy. If the \
          member has moved, stop its old process, and record the new address in the configuration"
     )]
     #[non_exhaustive]
@@ -109,7 +109,7 @@ pub enum Refusal {
 fn advice(holder: Option<NodeId>) -> String {
     match holder {
         Some(holder) => format!(
-            "Its name belongs to node {holder}. If the sender was that node and has lost its data folder, \
+            "Its name belongs to node {holder}. If the sender was that node and has lost its data directory, \
              {LOST_DIRECTORY}. {NEW_MEMBER}"
         ),
         None => format!(

@@ -137,7 +137,7 @@ fn no_refusal_recommends_an_old_copy_or_a_program_of_another_crate() {
         [Refusal::WrongReceiver { meant: Some(id(HERE)) }, stranger(Some(id(HERE))), stranger(None)]
     {
         let text = refusal.to_string();
-        assert!(!text.contains("kvctl") && !text.contains("estore the folder"), "{text}");
+        assert!(!text.contains("kvctl") && !text.contains("estore the directory"), "{text}");
         assert!(text.contains("change the members on the leader"), "{text}");
     }
 }

@@ -27,7 +27,7 @@ pub(crate) struct Replicas {
 
 impl Replicas {
     pub(crate) async fn start(parent: &Path) -> Self {
-        let directory = tempfile::tempdir_in(parent).expect("the folder exists and is writable");
+        let directory = tempfile::tempdir_in(parent).expect("the directory exists and is writable");
         let mut replicas = Vec::new();
         for options in Options::on_loopback(directory.path(), 3).expect("the system has free ports") {
             replicas.push(Replica::start(options, Tally::default()).await.expect("the replica starts"));
@@ -58,6 +58,6 @@ impl Cluster for Replicas {
         for replica in self.replicas {
             replica.stop().await.expect("the replica does not halt");
         }
-        self.directory.close().expect("the folder is removable");
+        self.directory.close().expect("the directory is removable");
     }
 }

@@ -121,11 +121,11 @@ impl GrpcArgs {
         }
     }
 
-    /// Returns the folder of kvd, and its version. Builds kvd only without `--bin-dir`.
+    /// Returns the directory of kvd, and its version. Builds kvd only without `--bin-dir`.
     fn kvd(&self) -> Result<(PathBuf, String)> {
         let directory = self.bin_dir.clone().map_or_else(|| build::programs("release"), Ok)?;
         let version = version(Command::new(directory.join("kvd")).arg("--version"));
-        Ok((directory, version.context("kvd does not run: name its folder with --bin-dir DIR")?))
+        Ok((directory, version.context("kvd does not run: name its directory with --bin-dir DIR")?))
     }
 }
 

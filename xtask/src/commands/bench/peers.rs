@@ -15,14 +15,14 @@ const DEFAULT_SECONDS: u32 = 3;
 const TMPFS: rustix::fs::FsWord = 0x0102_1994;
 
 pub(super) fn run(seconds: Option<u32>) -> Result<ExitCode> {
-    // The logs of the replicas are in the target folder too, because the temporary folder is often in memory.
+    // The logs of the replicas are in the target directory too, because the temporary directory is often in memory.
     let target = workspace::target()?.join("peers");
     let shown = command::shown(&target);
     fs::create_dir_all(&target).with_context(|| format!("cannot create {shown}"))?;
     let system = rustix::fs::statfs(&target).with_context(|| format!("cannot examine {shown}"))?;
     ensure!(
         system.f_type != TMPFS,
-        "{shown} is in memory, where a sync costs nothing: set CARGO_TARGET_DIR to a folder on a disk"
+        "{shown} is in memory, where a sync costs nothing: set CARGO_TARGET_DIR to a directory on a disk"
     );
 
     let mut build = workspace::cargo(["build", "--release", "--manifest-path", "xtask/peers/Cargo.toml"]);

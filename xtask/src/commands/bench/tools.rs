@@ -8,13 +8,13 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{command, workspace};
 
-/// The folder in which `install.sh` unpacks Debian's newest etcd.
+/// The directory in which `install.sh` unpacks Debian's newest etcd.
 const NEWEST_ETCD: &str = "etcd-newest";
 
-/// The target folder of the load programs, which `install.sh` also uses.
+/// The target directory of the load programs, which `install.sh` also uses.
 const RUST_TARGET: &str = "rust-target";
 
-/// The folder with the installed programs, which `test clients` shares.
+/// The directory with the installed programs, which `test clients` shares.
 pub(super) struct Tools(PathBuf);
 
 impl Tools {

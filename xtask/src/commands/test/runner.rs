@@ -1,7 +1,7 @@
 //! Runs each test in its own process.
 //!
 //! A child process has copies of its parent's sockets and file locks until it has started its program. Tests that
-//! share a process can therefore keep each other's ports and folders busy.
+//! share a process can therefore keep each other's ports and directories busy.
 //!
 //! A test whose name starts with `timed_` asserts a real time or a number of elections. Nothing runs beside it.
 
@@ -22,7 +22,7 @@ const SLOW: Duration = Duration::from_mins(2);
 /// One test of a test program.
 #[derive(Debug)]
 pub(super) struct Test {
-    /// The folder of the crate.
+    /// The directory of the crate.
     dir: PathBuf,
     program: PathBuf,
     pub(super) name: String,
@@ -40,7 +40,7 @@ pub(super) enum Outcome {
 
 pub(super) struct Runner<'a> {
     pub(super) variables: &'a [(&'static str, PathBuf)],
-    /// The folder for the output of running tests.
+    /// The directory for the output of running tests.
     pub(super) scratch: &'a Path,
     /// Whether to print the output of tests that pass.
     pub(super) shows_output: bool,
@@ -51,7 +51,7 @@ pub(super) fn list(recorded: &str) -> Result<Vec<Test>> {
     let mut tests = Vec::new();
     for line in recorded.split_terminator("\0\n") {
         let mut words = line.split('\0');
-        let dir = words.next().context("the list of test programs lacks a folder")?;
+        let dir = words.next().context("the list of test programs lacks a directory")?;
         let program = words.next().context("the list of test programs lacks a program")?;
         let arguments = words.filter(|word| *word != "--list");
         let is_named = has_name_filter(arguments.clone());

@@ -26,7 +26,7 @@ pub(super) enum Flags {
     Etcd,
 }
 
-/// The `kvd` of a folder, with or without `--upgrade-trial`.
+/// The `kvd` of a directory, with or without `--upgrade-trial`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Program<'a> {
     pub(super) bin_dir: &'a Path,

@@ -46,7 +46,7 @@ impl Release {
     }
 }
 
-/// Returns the folder with `kvd` and `kvctl` of a commit. Builds them in `dir` unless they are there.
+/// Returns the directory with `kvd` and `kvctl` of a commit. Builds them in `dir` unless they are there.
 pub(super) fn build(commit: &str, dir: &Path) -> Result<PathBuf> {
     let dir = dir.join(commit);
     let (archive, source, target) = (dir.join("source.tar"), dir.join("source"), dir.join("build"));

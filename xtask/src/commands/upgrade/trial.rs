@@ -31,7 +31,7 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
     let has_guard = nodes.data_dir(0).join(guard).is_file();
     ensure!(
         has_guard == (flags == Flags::Etcd),
-        "only under kvd etcd, a file must keep etcd out of the folder"
+        "only under kvd etcd, a file must keep etcd out of the directory"
     );
     add_users(&nodes, new)?;
     data.refresh(&nodes.kvctl(old))?;
@@ -92,7 +92,7 @@ pub(super) fn test_new_directories(
             ensure!(member.is_file(), "{} is no file, so etcd would start there", member.display());
             nodes.start(Program::plain(old))?;
         } else {
-            ensure!(member.join("wal").is_dir(), "{} has no folder wal", member.display());
+            ensure!(member.join("wal").is_dir(), "{} has no directory wal", member.display());
             if release.has_member_layout() {
                 nodes.start(Program::plain(old))?;
             } else {

@@ -1,4 +1,4 @@
-//! The command `cert`, which creates certificates for TLS. One folder contains the certificate
+//! The command `cert`, which creates certificates for TLS. One directory contains the certificate
 //! authority and all certificates that the authority has signed.
 
 use std::fs::OpenOptions;
@@ -78,7 +78,7 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     for path in files(&dir, &name) {
         ensure!(
             !path.exists(),
-            "{} already exists. To renew a certificate, first move its two files to another folder",
+            "{} already exists. To renew a certificate, first move its two files to another directory",
             path.display()
         );
     }

@@ -51,7 +51,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 const PROBE: &str = "kvctl doctor";
 
 const TWO_CLUSTERS: &str = "Clients of these nodes see different data. If the addresses are right, stop the nodes of the \
-    wrong cluster, and add them to the other one with empty data folders.";
+    wrong cluster, and add them to the other one with empty data directories.";
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
@@ -376,7 +376,8 @@ fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) 
 /// too little CPU time, because such a node answers late even over a fast network.
 fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
     if member.lost_acknowledged {
-        let problem = "the node lacks acknowledged entries: its disk lost data, or its folder is an old copy";
+        let problem =
+            "the node lacks acknowledged entries: its disk lost data, or its directory is an old copy";
         let remedy = "The leader sends the entries again. Check the disk, and replace it if this repeats.";
         return Some(Finding::new(Some(&member.name), problem.to_owned(), remedy));
     }

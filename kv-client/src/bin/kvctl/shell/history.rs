@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::state_dir;
 
-/// The path of the file, or `None` if the user has no home folder.
+/// The path of the file, or `None` if the user has no home directory.
 pub(super) fn path() -> Option<PathBuf> {
     Some(state_dir::path()?.join("history"))
 }

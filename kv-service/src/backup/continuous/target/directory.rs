@@ -14,7 +14,7 @@ use super::{Contents, Target};
 use crate::config::time::Time;
 use crate::node::data_dir::SNAPSHOTS;
 
-/// The file in the data folder that has the path of the target that the node has found or created last.
+/// The file in the data directory that has the path of the target that the node has found or created last.
 const USED: &str = "backup-folder";
 
 /// The end of the name of an unfinished file.
@@ -29,10 +29,10 @@ const ABANDONED_MS: u64 = 60_000;
 /// A file is synced after this many bytes, so that the syncs of a log on the same disk never wait for more.
 const MAX_UNSYNCED_BYTES: usize = 8 << 20;
 
-/// On the disk of the data folder, the target leaves this much for the log, or a quarter of a smaller disk.
+/// On the disk of the data directory, the target leaves this much for the log, or a quarter of a smaller disk.
 const LOG_RESERVE_BYTES: u64 = 1 << 30;
 
-/// The folders of clusters, and those in them.
+/// The directories of clusters, and those in them.
 const LEVELS: usize = 2;
 
 pub(super) struct Directory {
@@ -46,13 +46,13 @@ pub(super) fn create_once(root: &Path, data_dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     create_directory(root)
-        .map_err(|error| io::Error::new(error.kind(), format!("cannot create the folder: {error}")))?;
-    // A full data folder must not stop the backup. The next start writes the file again.
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot create the directory: {error}")))?;
+    // A full data directory must not stop the backup. The next start writes the file again.
     _ = fs::write(used, path);
     Ok(())
 }
 
-/// The folder above must exist.
+/// The directory above must exist.
 fn create_directory(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
@@ -108,8 +108,9 @@ impl Directory {
         let reserve = 3 * snapshot + LOG_RESERVE_BYTES.min(size / 4);
         if free < reserve + bytes {
             let (free, reserve) = (free >> 20, reserve >> 20);
-            let text =
-                format!("its disk has {free} MiB free, and the data folder on that disk needs {reserve} MiB");
+            let text = format!(
+                "its disk has {free} MiB free, and the data directory on that disk needs {reserve} MiB"
+            );
             return Err(io::Error::new(ErrorKind::StorageFull, text));
         }
         Ok(())
@@ -184,7 +185,7 @@ impl Target for Directory {
     fn remove(&self, keys: &[&str]) -> io::Result<()> {
         for path in keys.iter().map(|key| self.root.join(key)) {
             if_present(fs::remove_file(&path))?;
-            // This fails until the folder is empty.
+            // This fails until the directory is empty.
             _ = path.parent().map(fs::remove_dir);
         }
         Ok(())

@@ -40,7 +40,7 @@ fn check(input: &[u8]) -> bool {
 }
 
 fn load(bytes: &[u8]) -> Result<Store, ReadError> {
-    thread_local!(static FILE: File = unnamed_file().expect("the temporary folder is writable"));
+    thread_local!(static FILE: File = unnamed_file().expect("the temporary directory is writable"));
     FILE.with(|file| {
         let length = bytes.len() as u64;
         file.write_all_at(bytes, 0).and_then(|()| file.set_len(length)).expect("the disk has space");

@@ -5,6 +5,7 @@
 //! current call performs the job until a timer kills the process.
 
 use std::cell::RefCell;
+use std::io::{self, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -53,7 +54,7 @@ pub(super) fn run_or_be_killed<A: DiskApplication>(
     let result = match env::var_os(JOB_VARIABLE) {
         None => suite(),
         Some(path) => as_child(open, Path::new(&path)).unwrap_or_else(|error| {
-            eprintln!("{error}");
+            _ = writeln!(io::stderr(), "{error}");
             std::process::exit(1)
         }),
     };

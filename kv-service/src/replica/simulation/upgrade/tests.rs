@@ -257,7 +257,7 @@ where
     O: Application<Command: Debug, Reply: Debug + PartialEq> + Data,
     A: Application<Command: Debug, Reply: Debug + PartialEq> + Data,
 {
-    let chart = tempfile::NamedTempFile::new().expect("the temporary folder is writable");
+    let chart = tempfile::NamedTempFile::new().expect("the temporary directory is writable");
     for seed in 0..2 {
         let failure = upgrade().seeds(seed..seed + 1).chart(chart.path()).run().expect_err("the run fails");
         let has_words = words.iter().all(|words| failure.description.contains(words));

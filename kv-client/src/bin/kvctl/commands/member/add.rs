@@ -85,7 +85,7 @@ pub(crate) enum Misfit {
          quorum: leave out --voter, so that the node becomes a voter after it has caught up; --force adds it anyway"
     )]
     Unconfirmed { client: String, id: String, problem: Problem },
-    #[error("{name} is the name of member {id}: if that member has lost its data folder, run {replace}")]
+    #[error("{name} is the name of member {id}: if that member has lost its data directory, run {replace}")]
     NameTaken { name: String, id: String, replace: String },
 }
 
@@ -205,7 +205,7 @@ async fn put_in_place(
     if let Some(newcomer) = roster.with_id(&id) {
         if id == old.node_id || is_about_to_go(old) {
             eprintln!(
-                "note: the node at {} is member {id}, so its data folder is not lost: nothing to change",
+                "note: the node at {} is member {id}, so its data directory is not lost: nothing to change",
                 printable(&asked)
             );
             return Ok(Newcomer::found(newcomer));

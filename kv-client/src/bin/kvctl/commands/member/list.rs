@@ -47,7 +47,7 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     }
     for member in best.members.iter().filter(|member| member.lost_acknowledged) {
         eprintln!(
-            "ALARM: {} has lost entries that it had acknowledged: its disk lost synced data, or its data folder is an old \
+            "ALARM: {} has lost entries that it had acknowledged: its disk lost synced data, or its data directory is an old \
              copy. The leader sends the entries again; check the disk",
             printable(&member.name)
         );
