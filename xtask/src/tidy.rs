@@ -3,9 +3,9 @@
 //! To add a rule, write the function in the matching file and list it in [`RULES`]. Then add a violation of
 //! this rule to `tests/it/tidy.rs`. A test in that file fails if a rule has no example violation.
 
-mod circles;
 mod crates;
 mod documents;
+mod imports;
 mod links;
 mod purity;
 mod seeded_bugs;
@@ -47,7 +47,8 @@ pub(crate) const RULES: &[Rule] = &[
     Rule { name: "core-dependencies", check: crates::core_dependencies },
     Rule { name: "core-features", check: crates::core_features },
     Rule { name: "core-purity", check: purity::core_purity },
-    Rule { name: "import-circles", check: circles::import_circles },
+    Rule { name: "import-circles", check: imports::import_cycles },
+    Rule { name: "layer-order", check: imports::layer_order },
     Rule { name: "seeded-bugs", check: seeded_bugs::seeded_bugs },
     Rule { name: "lexes", check: shape::lexes },
     Rule { name: "file-length", check: shape::file_length },

@@ -1,6 +1,6 @@
 //! Rules about documents: which ones exist and what they contain.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Finding, Tree};
 
@@ -67,8 +67,7 @@ pub(crate) fn documents(tree: &Tree) -> Vec<Finding> {
         .collect()
 }
 
-/// ARCHITECTURE.md has a section for each crate. The section names each module and program of the
-/// crate.
+/// ARCHITECTURE.md has a section for each crate. Its table assigns each module and binary to a layer.
 pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
     let path = "ARCHITECTURE.md";
     let Some(file) = tree.file(path) else { return Vec::new() };
@@ -80,9 +79,11 @@ pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
             continue;
         }
         for (module, source) in modules(tree, &package.name) {
-            if !mentions(&section, &module) {
-                let what =
-                    format!("ARCHITECTURE.md does not name `{module}` under {}; add a line", package.name);
+            if !rows(&section).contains_key(&module) {
+                let what = format!(
+                    "ARCHITECTURE.md does not name `{module}` under {}; add it to a layer",
+                    package.name
+                );
                 findings.push(Finding::new(&source, 1, what));
             }
         }
@@ -130,15 +131,18 @@ fn heading(line: &str) -> Option<usize> {
     (depth > 0 && line[depth..].starts_with(' ')).then_some(depth)
 }
 
-/// Whether `text` names a module: `name` in backquotes, or name.rs, name/ or name::.
-fn mentions(text: &str, module: &str) -> bool {
-    text.match_indices(module).any(|(at, _)| {
-        let before = text[..at].chars().next_back();
-        let after = &text[at + module.len()..];
-        let starts = before.is_none_or(|c| !c.is_alphanumeric() && c != '_' && c != '-');
-        let quoted = before == Some('`') && after.starts_with('`');
-        starts && (quoted || [".rs", "/", "::"].iter().any(|end| after.starts_with(end)))
-    })
+/// Maps each module to its row in the crate's table. The first cell of a row names the modules of one layer.
+pub(super) fn layers(tree: &Tree, package: &str) -> BTreeMap<String, usize> {
+    tree.file("ARCHITECTURE.md").map(|file| rows(&section(&file.text, package))).unwrap_or_default()
+}
+
+fn rows(section: &str) -> BTreeMap<String, usize> {
+    let first_cells = section.lines().filter_map(|line| line.strip_prefix('|')?.split('|').next());
+    let mut rows = BTreeMap::new();
+    for (row, cell) in first_cells.enumerate() {
+        rows.extend(cell.split('`').skip(1).step_by(2).map(|module| (module.to_owned(), row)));
+    }
+    rows
 }
 
 #[cfg(test)]
@@ -161,12 +165,8 @@ mod tests {
     }
 
     #[test]
-    fn a_word_in_a_sentence_does_not_name_a_module() {
-        for text in ["`log`", "log.rs", "src/log/mod.rs", "log::Log"] {
-            assert!(mentions(text, "log"), "{text}");
-        }
-        for text in ["the log of a node", "`log_store`", "backlog/", "`log entry`"] {
-            assert!(!mentions(text, "log"), "{text}");
-        }
+    fn only_the_first_cell_of_a_row_places_a_module() {
+        let rows = rows("See `index`.\n| `page`, `map` | used by `log` |\n| `log` | the log |\n");
+        assert_eq!(rows, [("page".into(), 0), ("map".into(), 0), ("log".into(), 1)].into());
     }
 }

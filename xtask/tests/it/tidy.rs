@@ -52,7 +52,7 @@ fn clean() -> Files {
         put(&format!("{name}/src/lib.rs"), "//! A crate.\n");
         architecture += &format!("## {name}\n");
         if name == "raft-core" {
-            architecture += "`types`, `raft`, node/ and testing.rs\n";
+            architecture += "| `types`, `raft`, `node`, `testing` |\n";
         }
     }
     put("raft-core/src/lib.rs", "//! The core.\npub mod types;\npub use types::Term;\n");
@@ -67,13 +67,13 @@ fn clean() -> Files {
     put("raft-log/src/map.rs", "//! The map.\n#![allow(unsafe_code)]\n");
     put("raft-log/tests/it/main.rs", &"fn long() {}\n".repeat(599));
     put("kv-client/src/bin/kvctl.rs", "//! A program.\nfn main() { println!(\"#[ignore]\") }\n");
-    put("ARCHITECTURE.md", &architecture.replace("## raft-log\n", "## raft-log\n`map`\n"));
+    put("ARCHITECTURE.md", &architecture.replace("## raft-log\n", "## raft-log\n| `map` |\n"));
     put("README.md", "# Read\n");
     put("CONTRIBUTING.md", "# Contribute\n");
     put("CHANGELOG.md", "# Changes\n\n## Unreleased\n");
     put("docs/adr/README.md", "* 0001-blocks.md\n");
     put("docs/adr/0001-blocks.md", "# Blocks\n");
-    let architecture = files["ARCHITECTURE.md"].replace("## kv-client\n", "## kv-client\n`kvctl`\n");
+    let architecture = files["ARCHITECTURE.md"].replace("## kv-client\n", "## kv-client\n| `kvctl` |\n");
     files.insert("ARCHITECTURE.md".to_owned(), architecture);
     files
 }
@@ -199,7 +199,7 @@ const VIOLATIONS: &[Violation] = &[
         edit: |files| {
             append(files, "raft-log/src/one/inner.rs", "//! Uses two.\nuse super::super::two::inner::X;\n");
             append(files, "raft-log/src/two/inner.rs", "//! Uses one.\nuse crate::one::inner::Y;\n");
-            replace(files, "ARCHITECTURE.md", "`map`", "`map`, one/ and two/");
+            replace(files, "ARCHITECTURE.md", "`map`", "`map`, `one`, `two`");
         },
     },
     Violation {
@@ -218,7 +218,7 @@ const VIOLATIONS: &[Violation] = &[
             append(files, "raft-log/src/bin/tool/main.rs", "//! A program.\n");
             append(files, "raft-log/src/bin/tool/one/inner.rs", "//! Uses two.\nuse crate::two::inner::X;\n");
             append(files, "raft-log/src/bin/tool/two/inner.rs", "//! Uses one.\nuse crate::one::inner::Y;\n");
-            replace(files, "ARCHITECTURE.md", "`map`", "`map`, tool/");
+            replace(files, "ARCHITECTURE.md", "`map`", "`map`, `tool`");
         },
     },
     Violation {
@@ -228,6 +228,15 @@ const VIOLATIONS: &[Violation] = &[
             append(files, "raft-log/src/log.rs", "//! Uses a file.\nuse crate::map::X;\n");
             append(files, "raft-log/src/map.rs", "use crate::log::Y;\n");
             replace(files, "ARCHITECTURE.md", "`map`", "`map`, `log`");
+        },
+    },
+    Violation {
+        rule: "layer-order",
+        at: "raft-log/src/map.rs:3",
+        edit: |files| {
+            append(files, "raft-log/src/log.rs", "//! A later layer.\n");
+            append(files, "raft-log/src/map.rs", "use crate::log::Y;\n");
+            replace(files, "ARCHITECTURE.md", "| `map` |", "| `map` |\n| `log` |");
         },
     },
     Violation {

@@ -1,33 +1,56 @@
-//! The rule about circular imports: no import cycle among the modules with the same parent contains two
-//! directories. A cycle also counts if it passes through modules that are single files. Among the top-level
-//! modules of a crate, the rule forbids every cycle.
+//! Checks the imports between a crate's modules: they follow the layers in ARCHITECTURE.md, and form no cycle.
 //!
-//! A directory and the directory that contains it may use each other.
+//! Among top-level modules, every cycle is forbidden. Further down, a cycle among siblings is forbidden if it includes
+//! two directories. A module and its parent may always use each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::documents::layers;
 use super::tokens::NamePath;
 use super::{Finding, Tree};
 
-/// The path of a module from the crate's root, such as `["tidy", "circles"]`.
+/// The path of a module from the crate's root, such as `["tidy", "imports"]`.
 type Module = Vec<String>;
 
 /// Maps each pair of importing and imported module to the file and line of the first such import.
 type Imports<'a> = BTreeMap<(Module, Module), (&'a str, usize)>;
 
 /// There are no circular imports in any library or program.
-pub(crate) fn import_circles(tree: &Tree) -> Vec<Finding> {
+pub(crate) fn import_cycles(tree: &Tree) -> Vec<Finding> {
     let roots = tree.rust().filter_map(|(file, _)| {
         let (directory, name) = file.path.rsplit_once('/')?;
         matches!(name, "lib.rs" | "main.rs").then(|| format!("{directory}/"))
     });
-    roots.collect::<BTreeSet<_>>().iter().flat_map(|root| circles(tree, root)).collect()
+    roots.collect::<BTreeSet<_>>().iter().flat_map(|root| cycles(tree, root)).collect()
+}
+
+/// No top-level module imports from a later row of its crate's table in ARCHITECTURE.md.
+pub(crate) fn layer_order(tree: &Tree) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for package in &tree.packages {
+        let layers = layers(tree, &package.name);
+        let layer = |module: &Module| layers.get(module.join("::").as_str());
+        let root = format!("{}/src/", package.name);
+        for ((from, to), (path, line)) in sibling_imports(tree, &root, &modules(tree, &root)) {
+            if layer(&from).is_some() && layer(&from) < layer(&to) {
+                let what = format!(
+                    "`{}` imports `{}`, which ARCHITECTURE.md puts in a later layer; move the code, or correct the table",
+                    from[0], to[0]
+                );
+                findings.push(Finding::new(path, line, what));
+            }
+        }
+    }
+    findings
+}
+
+fn modules(tree: &Tree, root: &str) -> BTreeSet<Module> {
+    tree.rust().filter_map(|(file, _)| Some(module(inside(root, &file.path)?))).collect()
 }
 
 /// Finds the cycles in the library or program whose root module is in the directory `root`.
-fn circles(tree: &Tree, root: &str) -> Vec<Finding> {
-    let modules: BTreeSet<Module> =
-        tree.rust().filter_map(|(file, _)| Some(module(inside(root, &file.path)?))).collect();
+fn cycles(tree: &Tree, root: &str) -> Vec<Finding> {
+    let modules = modules(tree, root);
     let imports = sibling_imports(tree, root, &modules);
     // A cycle is forbidden if it contains two directories, or two top-level modules.
     let is_directory =
