@@ -159,8 +159,8 @@ async fn timed_candidates_win_an_election_one_after_the_other() {
             won.release().await.unwrap();
         })
     });
+    candidates(&cluster.client(), "boss/", 3).await;
     assert_eq!(cluster.client().winner("boss").await.unwrap().unwrap().value, "a");
-    sleep(Duration::from_millis(300)).await;
     assert!(campaigns.iter().all(|campaign| !campaign.is_finished()));
     drop(first);
     for campaign in campaigns {
@@ -168,10 +168,10 @@ async fn timed_candidates_win_an_election_one_after_the_other() {
     }
 }
 
-async fn two_candidates(client: &kv_client::Client) -> Vec<kv_client::Record> {
-    eventually("two candidates", async || {
-        let records = client.prefix("job/").next_page().await.ok()??.records;
-        (records.len() == 2).then_some(records)
+async fn candidates(client: &kv_client::Client, prefix: &str, count: usize) -> Vec<kv_client::Record> {
+    eventually("the candidates' keys", async || {
+        let records = client.prefix(prefix).next_page().await.ok()??.records;
+        (records.len() == count).then_some(records)
     })
     .await
 }
@@ -182,7 +182,7 @@ async fn timed_a_plain_put_releases_a_lock_and_a_proclamation_keeps_it() {
     let (client, other) = (cluster.client(), cluster.client());
     let first = client.lock("job", LONG).await.unwrap();
     let waiting = tokio::spawn(async move { other.lock("job", LONG).await });
-    two_candidates(&client).await;
+    candidates(&client, "job/", 2).await;
     first.proclaim("new").await.unwrap();
     assert_eq!(client.winner("job").await.unwrap().unwrap().value, "new");
     assert!(timeout(TTL / 2, first.lost()).await.is_err() && !waiting.is_finished());
@@ -202,7 +202,7 @@ async fn a_waiting_candidate_queues_again_after_an_outage() {
     let (client, other) = (cluster.client(), cluster.client().with_deadline(STEADY));
     let first = client.lock("job", LONG).await.unwrap();
     let mut waiting = tokio::spawn(async move { other.lock("job", STEADY).await });
-    two_candidates(&client).await;
+    candidates(&client, "job/", 2).await;
     timeout(STEADY, &mut waiting).await.expect_err("the lock is taken");
     cluster.nodes[0].kill();
     timeout(2 * STEADY + TTL, &mut waiting).await.expect_err("the candidate waits during the outage");

@@ -261,6 +261,16 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
     }
 }
 
+/// The quick run's share of the test above. The members move to other addresses, so that both can run at once.
+#[tokio::test]
+async fn a_cluster_of_release_0_1_5_opens_with_its_keys() {
+    let mut fixture = Fixture::unpack("ffbb4232-snapshot.tar.gz");
+    fs::write(fixture.path("net"), "127.0.69").unwrap();
+    fixture.start();
+    assert!(Some(fixture.kvctl(1, "export").await) == fixture.text("expected.jsonl"));
+    fixture.kvctl(1, "put new value").await;
+}
+
 #[test]
 fn an_inspection_shows_data_of_format_0_and_changes_nothing() {
     let fixture = Fixture::unpack("cd7c1a0-snapshot.tar.gz");

@@ -1,6 +1,6 @@
 //! Tests that the memory of a node stays within its budget, and that the node still serves quiet clients.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -19,8 +19,8 @@ const ALLOWED: u64 = (16 + 64 + 100) * MIB;
 const CONNECTION_BYTES: u64 = 64 << 10;
 /// The longest time for which a careless client sends. On a slow machine, it sends less.
 const SENDING: Duration = Duration::from_secs(5);
-/// A node has handled the noise when its memory has not grown for this time.
-const STEADY: Duration = Duration::from_millis(300);
+/// A node has handled the noise once it has served this many reads without growing or applying a write.
+const STEADY_READS: usize = 30;
 
 /// Runs `work`. Fails as soon as the node has grown by more than its budget, which also protects the machine.
 async fn within_budget(node: &Node, connections: impl Fn() -> usize, work: impl Future<Output = ()>) {
@@ -42,18 +42,31 @@ async fn within_budget(node: &Node, connections: impl Fn() -> usize, work: impl 
     }
 }
 
+/// Counts served requests instead of time, so that a node without CPU time does not look settled.
+async fn settle(node: &Node) {
+    let grpc = connect(node).await;
+    let mut peak = 0;
+    let mut revision = None;
+    let mut steady_reads = 0;
+    while steady_reads < STEADY_READS {
+        sleep(Duration::from_millis(10)).await;
+        let response: RangeResponse = call(&grpc, RANGE, &get("quiet")).await;
+        let current = response.header.map(|header| header.revision);
+        steady_reads += 1;
+        if current != revision || node.memory("VmHWM") > peak + MIB {
+            peak = node.memory("VmHWM");
+            revision = current;
+            steady_reads = 0;
+        }
+    }
+}
+
 /// Checks the memory and the quiet clients beside `behaviour`, and that the budget is free again afterwards.
 async fn assert_withstands(node: &Node, behaviour: impl AsyncFnOnce(&Noise)) {
     let noise = Noise::new(&node.client, SENDING);
     let work = async {
         behaviour(&noise).await;
-        let (mut peak, mut since) = (0, Instant::now());
-        while since.elapsed() < STEADY {
-            sleep(STEADY / 10).await;
-            if node.memory("VmHWM") > peak + MIB {
-                (peak, since) = (node.memory("VmHWM"), Instant::now());
-            }
-        }
+        settle(node).await;
         assert_serves(node).await;
     };
     within_budget(node, || noise.connections(), work).await;
