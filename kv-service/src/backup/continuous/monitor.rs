@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::catalog::Catalog;
-use super::health::{Concern, MAX_LAG_TIME, Work};
+use super::health::{Concern, Health, MAX_LAG_TIME, Work};
 use super::names::{Directory, Object, is_cluster_id};
 use super::shared::{Shared, was_skewed};
 use super::shipping::Writer;
@@ -178,45 +178,54 @@ fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<
     )))
 }
 
-/// Measures the lag, and keeps it in the data directory, so that a restart does not hide an outage.
+/// Runs [`track_lag`], and tells the journal when this node has caught up with the cluster.
 pub(super) async fn watch_lag(shared: &Shared, fs: impl Fs) {
-    let path = shared.settings.data_dir.join(BEHIND_SINCE);
-    let read = {
-        let fs = fs.clone();
-        let path = path.clone();
-        spawn_blocking(move || read_time(&fs, &path))
-    };
     let catch_up = async {
         while shared.read(Consistency::Linearizable, |_| ()).await.is_none() {
             sleep(SAMPLE_INTERVAL / 10).await;
         }
         shared.journal.set_caught_up();
     };
-    let sample = async {
-        let inherited = read.await.ok().and_then(Result::ok);
-        let mut is_recorded = inherited.is_some();
-        if let Some((since_ms, index)) = inherited {
-            // The first check shows whether another leader has stored that entry meanwhile.
-            sleep(SAMPLE_INTERVAL).await;
-            let lag = Duration::from_millis(shared.clock.unchecked_ms().saturating_sub(since_ms));
-            shared.health.inherit(lag, index);
-        }
-        loop {
-            shared.health.applied(shared.journal.last());
-            let lag = shared.health.report().lag;
-            if (lag > MAX_LAG_TIME / 3 * 2) != is_recorded {
-                is_recorded = !is_recorded;
-                let since_ms = shared.clock.unchecked_ms().saturating_sub(lag.as_millis() as u64);
-                let record = is_recorded.then_some((since_ms, shared.journal.last()));
-                let fs = fs.clone();
-                let path = path.clone();
-                // The file is only a hint, so a full data directory changes nothing else.
-                spawn_blocking(move || _ = write_time(&fs, &path, record));
-            }
-            sleep(SAMPLE_INTERVAL).await;
-        }
+    let applied = || shared.journal.last();
+    let now_ms = || shared.clock.unchecked_ms();
+    tokio::join!(catch_up, track_lag(&shared.health, fs, &shared.settings.data_dir, applied, now_ms));
+}
+
+/// Measures the backup lag and persists it in the data directory, so that a restart does not hide an outage.
+async fn track_lag(
+    health: &Health,
+    fs: impl Fs,
+    data_dir: &Path,
+    applied: impl Fn() -> u64,
+    now_ms: impl Fn() -> u64,
+) {
+    let path = data_dir.join(BEHIND_SINCE);
+    let read = {
+        let fs = fs.clone();
+        let path = path.clone();
+        spawn_blocking(move || read_time(&fs, &path))
     };
-    tokio::join!(catch_up, sample);
+    let inherited = read.await.ok().and_then(Result::ok);
+    let mut is_recorded = inherited.is_some();
+    if let Some((since_ms, index)) = inherited {
+        // The first check shows whether another leader has stored that entry meanwhile.
+        sleep(SAMPLE_INTERVAL).await;
+        health.inherit(Duration::from_millis(now_ms().saturating_sub(since_ms)), index);
+    }
+    loop {
+        health.applied(applied());
+        let lag = health.report().lag;
+        if (lag > MAX_LAG_TIME / 3 * 2) != is_recorded {
+            is_recorded = !is_recorded;
+            let since_ms = now_ms().saturating_sub(lag.as_millis() as u64);
+            let record = is_recorded.then_some((since_ms, applied()));
+            let fs = fs.clone();
+            let path = path.clone();
+            // The file is only a hint, so a failed write (on a full disk, say) is ignored.
+            spawn_blocking(move || _ = write_time(&fs, &path, record));
+        }
+        sleep(SAMPLE_INTERVAL).await;
+    }
 }
 
 /// Returns the time, and an entry that the target lacked then.
@@ -230,4 +239,30 @@ fn write_time(fs: &impl Fs, path: &Path, record: Option<(u64, u64)>) -> io::Resu
     _ = fs.remove_file(path);
     let Some((since_ms, index)) = record else { return Ok(()) };
     fs.create_new(path)?.write_all_at([since_ms, index].map(u64::to_le_bytes).as_flattened(), 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::fs::StdFs;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_follower_reports_lag_beyond_the_limit_and_remembers_it_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let started = Instant::now();
+        let now_ms = || started.elapsed().as_millis() as u64;
+        let run_node_for = async |uptime: Duration| {
+            let health = Health::new("target".into());
+            _ = timeout(uptime, track_lag(&health, StdFs, dir.path(), || 1, now_ms)).await;
+            // The target is reachable, but empty.
+            health.stored(0, Instant::now());
+            health.report()
+        };
+        assert_eq!(run_node_for(MAX_LAG_TIME / 2).await.problem, None);
+        let lagging = run_node_for(MAX_LAG_TIME + SAMPLE_INTERVAL).await;
+        assert!(lagging.problem.unwrap().contains("it writes to another place"));
+        let restarted = run_node_for(2 * SAMPLE_INTERVAL).await;
+        assert!(restarted.problem.is_some() && restarted.lag > lagging.lag);
+    }
 }

@@ -1,32 +1,41 @@
 //! Tests that a backup which only seems to work is reported, and that a restore refuses what it cannot repeat.
 
 use std::fs;
+use std::time::UNIX_EPOCH;
 
 use super::{fails, has_revision, objects, restore, snapshot, text, with_directory};
-use crate::cluster::{Cluster, Node, PATIENCE, eventually, kvd};
+use crate::cluster::{Cluster, Node, eventually, kvd};
 use crate::metrics::scrape;
 
 #[tokio::test]
 async fn a_follower_with_another_directory_reports_it_also_after_a_restart() {
-    let mut cluster = Cluster::plan(2, &["--backup-to", "my-bucket"]);
-    for at in 0..2 {
+    let mut cluster = Cluster::plan(3, &["--backup-to", "my-bucket"]);
+    for at in 0..3 {
         let machine = cluster.scratch().join(format!("machine-{at}"));
         fs::create_dir(&machine).unwrap();
         cluster.nodes[at].program.current_dir(machine);
         cluster.nodes[at].start();
     }
     let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
     cluster.nodes[leader].says("for a bucket, write s3://my-bucket").await;
-    // The limit of the lag is as long as the time for which a test waits.
-    tokio::time::sleep(PATIENCE).await;
-    assert!(fails(&cluster.nodes[1 - leader], true).await.contains("it writes to another place"));
-    cluster.nodes[1 - leader].says("s behind").await;
+    let node = &mut cluster.nodes[follower];
+    node.says("for a bucket, write s3://my-bucket").await;
+    // Record that the target has lacked entry 1 for an hour. A unit test in monitor.rs lets the lag build up instead,
+    // on a paused clock.
+    let since_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 - 3_600_000;
+    fs::write(node.dir.join("backup-behind-since"), [since_ms, 1].map(u64::to_le_bytes).as_flattened())
+        .unwrap();
+    node.restart_with(&[]);
+    node.says("s behind").await;
+    assert!(fails(node, true).await.contains("it writes to another place"));
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
     assert!(doctor.code == Some(1) && doctor.out.contains("the backup to my-bucket"), "{doctor:?}");
 
     // Alone, the node does not lead.
     cluster.nodes[leader].kill();
-    let follower = &mut cluster.nodes[1 - leader];
+    cluster.nodes[(leader + 2) % 3].kill();
+    let follower = &mut cluster.nodes[follower];
     follower.restart_with(&[]);
     fails(follower, true).await;
     let metrics = scrape(&follower.client).await;
