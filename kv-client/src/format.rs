@@ -21,7 +21,7 @@ const PADDING: u16 = 2;
 const WRAPPED_COLUMN_CHARS: u16 = 24;
 
 /// The width of a terminal that does not report one.
-const USUAL_WIDTH: u16 = 80;
+const DEFAULT_WIDTH: u16 = 80;
 
 /// The format of the output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -57,7 +57,7 @@ pub fn json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
 pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
     let rows: Vec<_> = rows.into_iter().map(|row| row.map(|cell| printable(&cell).into_owned())).collect();
     match rustix::termios::tcgetwinsize(io::stdout()) {
-        Ok(size) => fitted(header, &rows, if size.ws_col == 0 { USUAL_WIDTH } else { size.ws_col }),
+        Ok(size) => fitted(header, &rows, if size.ws_col == 0 { DEFAULT_WIDTH } else { size.ws_col }),
         Err(_no_terminal) => with_columns(header, &rows, &Vec::from_iter(0..N)).trim_fmt(),
     }
 }

@@ -212,8 +212,8 @@ impl Client {
     fn leave_if_failed(&self, node: &Arc<Node>, problem: &Problem, began: Instant) {
         // A single slow request can time out at a healthy node. After a timeout, the client therefore
         // keeps using the node, unless the node has served no request for `attempt_timeout`.
-        let was_in_vain = || node.was_in_vain(began) >= self.cluster.options().attempt_timeout;
-        if !is_for_later(problem) && (!problem.is_timeout() || was_in_vain()) {
+        let record_unanswered = || node.record_unanswered(began) >= self.cluster.options().attempt_timeout;
+        if !is_transient(problem) && (!problem.is_timeout() || record_unanswered()) {
             self.cluster.leave(node);
         }
     }
@@ -240,14 +240,14 @@ impl Client {
     /// has failed repeatedly.
     async fn turn(&self, attempts: &mut Attempts, node: &Arc<Node>, failure: NodeError, is_known: bool) {
         match &failure.problem {
-            problem if is_for_later(problem) => {
+            problem if is_transient(problem) => {
                 self.cluster.serves(node, false);
                 return attempts.pause().await;
             }
             Problem::Refused(Refusal::NotLeader { leader: Some(leader) })
                 if !self.cluster.options().endpoints_only =>
             {
-                let next = self.way_to(leader, node, attempts.limit).await;
+                let next = self.route_to(leader, node, attempts.limit).await;
                 attempts.round.hint(next);
             }
             Problem::Refused(Refusal::NotLeader { .. }) if self.cluster.options().endpoints_only => {
@@ -327,7 +327,7 @@ const fn ends_search(problem: &Problem) -> bool {
 }
 
 /// Whether the same node may serve the request a little later.
-const fn is_for_later(problem: &Problem) -> bool {
+const fn is_transient(problem: &Problem) -> bool {
     matches!(
         problem,
         Problem::Refused(

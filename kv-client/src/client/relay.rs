@@ -36,7 +36,7 @@ impl Client {
     }
 
     /// Returns the node for the next attempt, after `follower` has redirected a call to `leader`.
-    pub(super) async fn way_to(&self, leader: &Leader, follower: &Node, limit: Deadline) -> Arc<Node> {
+    pub(super) async fn route_to(&self, leader: &Leader, follower: &Node, limit: Deadline) -> Arc<Node> {
         let direct = self.cluster.named(leader);
         if !self.cluster.allows_relays() {
             return direct;

@@ -21,13 +21,13 @@ const UNTAGGED: Body = Body::Write { tag: None };
 /// The current session of a client.
 #[derive(Debug, Default)]
 pub(super) struct Sessions {
-    present: Mutex<Present>,
+    present: Mutex<SessionState>,
     /// A call holds this lock while it opens or closes the session.
     changing: tokio::sync::Mutex<()>,
 }
 
 #[derive(Clone, Debug, Default)]
-enum Present {
+enum SessionState {
     /// The client has not opened a session yet, or the cluster has removed the session.
     #[default]
     None,
@@ -38,7 +38,7 @@ enum Present {
 }
 
 impl Sessions {
-    fn present(&self) -> MutexGuard<'_, Present> {
+    fn present(&self) -> MutexGuard<'_, SessionState> {
         self.present.lock().expect("no thread panics while it holds the lock")
     }
 
@@ -46,9 +46,9 @@ impl Sessions {
     /// client is closed.
     fn open(&self) -> Result<Option<Arc<Session>>, Error> {
         match &*self.present() {
-            Present::None => Ok(None),
-            Present::Open(session) => Ok(Some(Arc::clone(session))),
-            Present::Closed(_) => Err(Error::NotApplied(Cause::Closed)),
+            SessionState::None => Ok(None),
+            SessionState::Open(session) => Ok(Some(Arc::clone(session))),
+            SessionState::Closed(_) => Err(Error::NotApplied(Cause::Closed)),
         }
     }
 
@@ -56,19 +56,19 @@ impl Sessions {
     fn close(&self) -> Option<Arc<Session>> {
         let mut present = self.present();
         let left = match mem::take(&mut *present) {
-            Present::None => None,
-            Present::Open(session) => Some(session),
-            Present::Closed(left) => left,
+            SessionState::None => None,
+            SessionState::Open(session) => Some(session),
+            SessionState::Closed(left) => left,
         };
-        *present = Present::Closed(left.clone());
+        *present = SessionState::Closed(left.clone());
         left
     }
 
     /// Discards a session that the cluster has removed. The next write opens a new session.
     fn forget(&self, lost: &Arc<Session>) {
         let mut present = self.present();
-        if matches!(&*present, Present::Open(session) if Arc::ptr_eq(session, lost)) {
-            *present = Present::None;
+        if matches!(&*present, SessionState::Open(session) if Arc::ptr_eq(session, lost)) {
+            *present = SessionState::None;
         }
     }
 }
@@ -147,7 +147,7 @@ impl Client {
             Error::NotApplied(cause) | Error::Unknown(cause) => write.fail(cause),
             other => other,
         })?;
-        *self.sessions.present() = Present::Open(Arc::clone(&opened));
+        *self.sessions.present() = SessionState::Open(Arc::clone(&opened));
         Ok(opened)
     }
 
@@ -175,7 +175,7 @@ impl Client {
         let command = encode(&Command::CloseSession { session: session.id() }).expect("it has no limits");
         match self.perform(&mut attempts, &UNTAGGED, &command, decode::outcome).await?.value.0 {
             Outcome::Done | Outcome::SessionUnknown { .. } => {
-                *self.sessions.present() = Present::Closed(None);
+                *self.sessions.present() = SessionState::Closed(None);
                 Ok(())
             }
             found => Err(attempts.fail(Cause::UnexpectedOutcome { found })),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The longest time limit. The client shortens a longer limit to this length.
-const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// A time limit. `length` is the original duration, which is kept for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl Deadline {
 
     pub(crate) fn starting_at(start: Instant, length: Duration) -> Self {
         // The cap prevents the addition from overflowing `Instant`.
-        Self { ends_at: start + length.min(LONGEST), length }
+        Self { ends_at: start + length.min(MAX_TIMEOUT), length }
     }
 
     pub(crate) fn is_over(&self) -> bool {

@@ -32,7 +32,7 @@ const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 /// How long a node may send nothing while a reply is outstanding. After this time plus one round trip, the
 /// driver treats the node as failed. A healthy node sends a reply or a keep-alive at least once per
 /// [`SIGN_OF_LIFE`].
-const SILENCE: Duration = SIGN_OF_LIFE.saturating_mul(3);
+const KEEPALIVE_TIMEOUT: Duration = SIGN_OF_LIFE.saturating_mul(3);
 
 /// How many grace periods of [`SIGN_OF_LIFE`] a silent node gets during a large transfer, unless another node
 /// leads. The transfer fills the queues of the path, and one lost packet then stalls TCP for a whole queue delay.
@@ -86,7 +86,7 @@ pub(super) struct Driver {
     leader_check: LeaderCheck,
     next_id: u64,
     /// The maximum time without any bytes from the node while a reply is outstanding.
-    patience: Duration,
+    keepalive_timeout: Duration,
     /// The deadline for the next bytes from the node, used to detect a hung node. `None` while no reply is
     /// outstanding.
     silent_until: Option<Instant>,
@@ -123,7 +123,7 @@ impl Driver {
             abandoned: HashMap::default(),
             unanswered_bytes: 0,
             replied_at: Instant::now(),
-            patience: SILENCE + path.round_trip,
+            keepalive_timeout: KEEPALIVE_TIMEOUT + path.round_trip,
             path,
             leader_check,
             silent_until: None,
@@ -209,13 +209,13 @@ impl Driver {
         self.sent.insert(self.next_id, caller);
         self.next_id += 1;
         if self.silent_until.is_none() {
-            self.expect_sign(now);
+            self.expect_keepalive(now);
         }
     }
 
     /// Sets `silent_until`, the time by which a node with outstanding replies must send something.
-    fn expect_sign(&mut self, now: Instant) {
-        let until = now + self.patience;
+    fn expect_keepalive(&mut self, now: Instant) {
+        let until = now + self.keepalive_timeout;
         self.silent_until = Some(until);
         self.wake_by(until);
     }
@@ -247,7 +247,7 @@ impl Driver {
             self.replied_at = now;
         }
         if !self.sent.is_empty() {
-            self.expect_sign(now);
+            self.expect_keepalive(now);
         }
         Ok(())
     }
@@ -297,7 +297,7 @@ impl Driver {
         let now = Instant::now();
         let traffic = self.traffic();
         self.abandon(|caller| caller.has_expired(now, traffic), Caller::give_up);
-        self.check_for_life(now)?;
+        self.check_keepalive(now)?;
         if self.callers().any(|caller| caller.timeouts.follows_leader && caller.is_late(now)) {
             self.leader_check.start(now, RECHECK_INTERVAL, self.grace_periods > 0);
         }
@@ -314,7 +314,7 @@ impl Driver {
     /// works on a request. A node that hangs or is partitioned sends nothing, even if its kernel still
     /// acknowledges TCP segments. The driver keeps expecting bytes from the node even after all unanswered
     /// requests have timed out.
-    fn check_for_life(&mut self, now: Instant) -> Result<(), Problem> {
+    fn check_keepalive(&mut self, now: Instant) -> Result<(), Problem> {
         if self.silent_until.is_none_or(|until| now < until) {
             return Ok(());
         }
@@ -324,7 +324,7 @@ impl Driver {
         // period.
         let allowed = if is_transferring { TRANSFER_GRACE_PERIODS } else { 1 };
         if self.grace_periods >= allowed {
-            return Err(Problem::Silent(self.patience));
+            return Err(Problem::Silent(self.keepalive_timeout));
         }
         if is_transferring {
             self.leader_check.start(now, SIGN_OF_LIFE, true);

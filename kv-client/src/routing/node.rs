@@ -19,7 +19,7 @@ pub(crate) struct Node {
     link: Mutex<Link>,
     /// When the current streak of failed requests began. `None` if no request has failed since the node last
     /// served one.
-    in_vain_since: Mutex<Option<Instant>>,
+    unanswered_since: Mutex<Option<Instant>>,
     /// Whether the connection asks the node to forward requests, even without `Options::endpoints_only`.
     is_relay: bool,
     relay: OnceLock<Arc<Self>>,
@@ -46,7 +46,7 @@ impl Node {
         Arc::new(Self {
             address: address.to_owned(),
             link: Mutex::new(Link::Idle),
-            in_vain_since: Mutex::new(None),
+            unanswered_since: Mutex::new(None),
             is_relay,
             relay: OnceLock::new(),
         })
@@ -68,17 +68,17 @@ impl Node {
 
     /// Records that the node has served a request.
     pub(crate) fn has_served(&self) {
-        *self.in_vain_since() = None;
+        *self.unanswered_since() = None;
     }
 
     /// Records that a request sent at `began` got no answer. Returns how long requests to this node
-    /// have gone unanswered, counted from `in_vain_since`.
-    pub(crate) fn was_in_vain(&self, began: Instant) -> Duration {
-        self.in_vain_since().get_or_insert(began).elapsed()
+    /// have gone unanswered, counted from `unanswered_since`.
+    pub(crate) fn record_unanswered(&self, began: Instant) -> Duration {
+        self.unanswered_since().get_or_insert(began).elapsed()
     }
 
-    fn in_vain_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.in_vain_since.lock().expect("no thread panics while it holds the lock")
+    fn unanswered_since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.unanswered_since.lock().expect("no thread panics while it holds the lock")
     }
 
     /// Returns the connection to the node, if one is open.
@@ -126,7 +126,7 @@ async fn dial(node: Arc<Node>, cluster: Arc<Cluster>, result: watch::Sender<Opti
     let dialed = connect(&node, &cluster).await;
     *node.link() = match &dialed {
         Ok(connection) => Link::Open(Arc::clone(connection)),
-        Err(_told_below) => Link::Idle,
+        Err(_sent_below) => Link::Idle,
     };
     result.send_replace(Some(dialed.clone()));
     if let Ok(connection) = dialed

@@ -14,7 +14,7 @@ pub(crate) use survey::{ask_all, ask_all_directly};
 
 /// The result of a request for a node's status.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct StatusResult {
     /// The address to which `kvctl` has sent the request.
     pub(crate) address: String,
     pub(crate) status: Result<NodeStatus, NodeError>,
@@ -22,7 +22,7 @@ pub(crate) struct Asked {
     pub(crate) reach: Reach,
 }
 
-impl Asked {
+impl StatusResult {
     fn new(address: String, report: Result<NodeReport, NodeError>, reach: Reach) -> Self {
         match report {
             Ok(report) => Self { address, status: Ok(report.status), problems: report.problems, reach },
@@ -42,22 +42,22 @@ pub(crate) enum Reach {
 }
 
 /// Returns the status of the leader with the latest term.
-pub(crate) fn leading(asked: &[Asked]) -> Option<&NodeStatus> {
+pub(crate) fn leading(asked: &[StatusResult]) -> Option<&NodeStatus> {
     answers(asked).filter(|status| status.role == Role::Leader).max_by_key(|status| status.term)
 }
 
 /// Returns the status of the member with the newest log.
-pub(crate) fn newest(asked: &[Asked]) -> Option<&NodeStatus> {
+pub(crate) fn newest(asked: &[StatusResult]) -> Option<&NodeStatus> {
     let members = answers(asked).filter(|status| !status.members.is_empty());
     members.max_by_key(|status| (status.term, status.log.last_index))
 }
 
-fn answers(asked: &[Asked]) -> impl Iterator<Item = &NodeStatus> {
+fn answers(asked: &[StatusResult]) -> impl Iterator<Item = &NodeStatus> {
     asked.iter().flat_map(|node| &node.status)
 }
 
 /// Names the members that run, although they have not answered at their client addresses.
-pub(crate) fn out_of_reach(asked: &[Asked]) -> Option<String> {
+pub(crate) fn out_of_reach(asked: &[StatusResult]) -> Option<String> {
     let symptoms = [
         (Reach::Unreachable, "do not work from this machine, as behind a port-forward"),
         (Reach::Late, "did not answer this machine in time (try a longer --timeout)"),
@@ -75,7 +75,7 @@ pub(crate) fn out_of_reach(asked: &[Asked]) -> Option<String> {
 }
 
 /// Fails if all status requests have failed, and at least one node has refused the user or the credentials.
-pub(crate) fn check_login(asked: &[Asked]) -> Result<(), Error> {
+pub(crate) fn check_login(asked: &[StatusResult]) -> Result<(), Error> {
     let is_login = |error: &&NodeError| {
         matches!(
             error.problem,
@@ -112,7 +112,7 @@ pub(crate) fn is_refusal(error: &NodeError) -> bool {
 }
 
 /// Returns a remedy for the operator, based on the status of the nodes.
-pub(crate) fn remedy(asked: &[Asked]) -> String {
+pub(crate) fn remedy(asked: &[StatusResult]) -> String {
     let answers = || answers(asked);
     let Some(newest) = newest(asked) else {
         let remedy = match answers().next() {

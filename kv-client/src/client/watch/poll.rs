@@ -41,7 +41,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// The maximum number of requests on one [`ConnectionPool`] (the connections that a group of watches shares). Each
 /// watch has one request in flight. A connection allows 1024 requests, so this limit leaves capacity to request
 /// the list of members.
-const PLACES: usize = 1000;
+const MAX_POOL_REQUESTS: usize = 1000;
 
 /// The connections of all watches.
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ struct ConnectionPool {
     /// the lowest unused number.
     number: usize,
     /// The deadlines of the requests that dropped watches have left in flight, oldest first. A request cannot
-    /// be cancelled, so it counts towards `PLACES` until its deadline.
+    /// be cancelled, so it counts towards `MAX_POOL_REQUESTS` until its deadline.
     abandoned: Mutex<VecDeque<Deadline>>,
 }
 
@@ -84,7 +84,7 @@ impl ConnectionPool {
     fn has_capacity(self: &Arc<Self>) -> bool {
         let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
         while abandoned.pop_front_if(|limit| limit.is_over()).is_some() {}
-        Arc::strong_count(self) + abandoned.len() <= PLACES
+        Arc::strong_count(self) + abandoned.len() <= MAX_POOL_REQUESTS
     }
 }
 

@@ -18,14 +18,14 @@ use rcgen::{
 };
 
 /// The common name of the certificate authority (CA).
-const AUTHORITY: &str = "kvd authority";
+const CA_NAME: &str = "kvd authority";
 const AUTHORITY_FILE: &str = "ca";
 
 /// The number of days for which the authority's certificate is valid.
-const AUTHORITY_DAYS: u32 = 3650;
+const CA_DAYS: u32 = 3650;
 
 /// Certificates are backdated by this time, so that a machine with a slow clock accepts them at once.
-const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -93,12 +93,12 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     save(&dir, &name, &params.signed_by(&key, &issuer)?.pem(), &key)
 }
 
-/// A certificate is valid only as long as its authority, and it gets the issuer [`AUTHORITY`].
+/// A certificate is valid only as long as its authority, and it gets the issuer [`CA_NAME`].
 fn check_authority(dir: &Path, days: u32) -> Result<()> {
     let [path, _] = files(dir, AUTHORITY_FILE);
     let found = expiries_in(&path);
     let path = printable(&path.to_string_lossy()).into_owned();
-    let own = found.iter().filter(|authority| authority.subject == format!("CN={AUTHORITY}"));
+    let own = found.iter().filter(|authority| authority.subject == format!("CN={CA_NAME}"));
     let Some(end) = own.map(|authority| authority.at).max() else {
         ensure!(
             found.is_empty(),
@@ -122,7 +122,7 @@ fn check_authority(dir: &Path, days: u32) -> Result<()> {
 
 /// Reads the key of the authority, or creates the authority.
 fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
-    let mut params = params(AUTHORITY, Vec::new(), AUTHORITY_DAYS)?;
+    let mut params = params(CA_NAME, Vec::new(), CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let [certificate, path] = files(dir, AUTHORITY_FILE);
@@ -148,7 +148,7 @@ fn params(name: &str, names: Vec<String>, days: u32) -> Result<CertificateParams
     let now = SystemTime::now();
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = (now - CLOCK_DIFFERENCE).into();
+    params.not_before = (now - MAX_CLOCK_SKEW).into();
     params.not_after = (now + DAY * days).into();
     Ok(params)
 }
@@ -177,11 +177,11 @@ mod tests {
 
     #[test]
     fn an_expired_or_foreign_authority_signs_nothing() {
-        for (name, reason) in [(AUTHORITY, "has expired"), ("other", "not an authority of kvctl")] {
+        for (name, reason) in [(CA_NAME, "has expired"), ("other", "not an authority of kvctl")] {
             let dir = tempfile::tempdir().unwrap();
             let key = KeyPair::generate().unwrap();
             let mut expired = params(name, Vec::new(), 0).unwrap();
-            expired.not_after = (SystemTime::now() - CLOCK_DIFFERENCE / 2).into();
+            expired.not_after = (SystemTime::now() - MAX_CLOCK_SKEW / 2).into();
             save(dir.path(), AUTHORITY_FILE, &expired.self_signed(&key).unwrap().pem(), &key).unwrap();
             let common = Common { name: "alice".to_owned(), dir: dir.path().to_owned(), days: 1 };
             let refusal = cert(CertCommand::Client { common }).unwrap_err().to_string();

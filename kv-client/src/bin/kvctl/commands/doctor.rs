@@ -16,7 +16,9 @@ use tokio::time::{Instant, sleep};
 use super::snapshot::locked_out_users;
 use super::upgrade;
 use crate::diagnosis;
-use crate::diagnosis::{Asked, CHECK_CREDENTIALS, Reach, ask_all, ask_all_directly, check_login, is_refusal};
+use crate::diagnosis::{
+    CHECK_CREDENTIALS, Reach, StatusResult, ask_all, ask_all_directly, check_login, is_refusal,
+};
 use crate::exit::Kind;
 use crate::options::Global;
 
@@ -34,14 +36,14 @@ const SLOW_TASK: Duration = Duration::from_millis(20);
 const ELECTION_ROUND_TRIPS: u32 = 2;
 
 /// The election timeout to assume for a node that does not report its own.
-const USUAL_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
+const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The largest tolerated difference between a node's clock and this machine's clock, in milliseconds.
-const CLOCK_DIFFERENCE: u64 = 1000;
+const MAX_CLOCK_SKEW: u64 = 1000;
 
 /// The minimum number of latency samples needed to compute a quantile. If a node records fewer samples while
 /// `doctor` runs, `doctor` uses all samples since the start of the node.
-const ENOUGH: u64 = 10;
+const MIN_SAMPLES: u64 = 10;
 
 /// The pause between two test writes.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -101,7 +103,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let has_leader = diagnosis::leading(&after).is_some();
     let mut findings = unreachable(&after, &global.endpoints);
     if let Some(problem) = diagnosis::out_of_reach(&after) {
-        let is_direct = |node: &Asked| node.status.is_ok() && node.reach == Reach::Direct;
+        let is_direct = |node: &StatusResult| node.status.is_ok() && node.reach == Reach::Direct;
         // A machine that reaches further members should reach all of them.
         if after.iter().any(|node| is_direct(node) && !global.endpoints.contains(&node.address)) {
             let remedy = "Check the advertised client addresses, and the firewall.";
@@ -150,7 +152,7 @@ async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding>
 }
 
 /// The problems that the nodes report themselves.
-fn reported_problems(asked: &[Asked]) -> Vec<Finding> {
+fn reported_problems(asked: &[StatusResult]) -> Vec<Finding> {
     let mut seen = BTreeSet::new();
     let mut findings = Vec::new();
     for node in asked {
@@ -165,7 +167,7 @@ fn reported_problems(asked: &[Asked]) -> Vec<Finding> {
     findings
 }
 
-fn unreachable(asked: &[Asked], endpoints: &[String]) -> Vec<Finding> {
+fn unreachable(asked: &[StatusResult], endpoints: &[String]) -> Vec<Finding> {
     let is_out_of_reach = asked.iter().any(|node| node.reach != Reach::Direct);
     let failed = asked.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
     let finding = |(address, error): (&String, &NodeError)| {
@@ -188,7 +190,7 @@ fn unreachable(asked: &[Asked], endpoints: &[String]) -> Vec<Finding> {
 }
 
 /// Pairs each node's status before and after the measurement. Skips nodes that did not answer both times.
-fn pairs(before: Vec<Asked>, after: Vec<Asked>, own_clock_ms: &Range<u64>) -> Vec<Measured> {
+fn pairs(before: Vec<StatusResult>, after: Vec<StatusResult>, own_clock_ms: &Range<u64>) -> Vec<Measured> {
     let mut seen = BTreeSet::new();
     let mut before: Vec<_> = before.into_iter().filter_map(|node| node.status.ok()).collect();
     let after = after.into_iter().filter_map(|node| node.status.ok());
@@ -207,7 +209,7 @@ impl Measured {
         let of = |status: &NodeStatus| status.durations.get(name).unwrap_or(&none).clone();
         let all = of(&self.after);
         let recent = all.since(&of(&self.before));
-        let chosen = if recent.count() < ENOUGH { all } else { recent };
+        let chosen = if recent.count() < MIN_SAMPLES { all } else { recent };
         chosen.quantile(quantile).unwrap_or_default()
     }
 
@@ -223,7 +225,7 @@ impl Measured {
 
 /// Returns the problems of all nodes that have answered.
 fn examine(nodes: &[Measured]) -> Vec<Finding> {
-    let mut findings: Vec<_> = nodes.iter().flat_map(of_one).collect();
+    let mut findings: Vec<_> = nodes.iter().flat_map(node_findings).collect();
     findings.extend(differences(nodes));
     if let Some(leader) = nodes.iter().find(|node| node.after.role == Role::Leader) {
         findings.extend(leader.after.members.iter().filter_map(|member| connection(leader, member, nodes)));
@@ -281,11 +283,11 @@ fn quorum_round_trip(leader: &NodeStatus) -> Duration {
 fn allowed_round_trip(leader: &NodeStatus) -> Duration {
     let setting = leader.shared_settings.get("election-timeout");
     let election = setting.and_then(|time| humantime::parse_duration(time).ok());
-    (election.unwrap_or(USUAL_ELECTION_TIMEOUT) / ELECTION_ROUND_TRIPS).max(SLOW_TASK)
+    (election.unwrap_or(DEFAULT_ELECTION_TIMEOUT) / ELECTION_ROUND_TRIPS).max(SLOW_TASK)
 }
 
 /// Returns the problems that are evident from this node's status alone.
-fn of_one(node: &Measured) -> Vec<Finding> {
+fn node_findings(node: &Measured) -> Vec<Finding> {
     let NodeStatus { disk, store, clock_ms, .. } = &node.after;
     let mut findings = Vec::new();
     let mut find = |is_wrong, problem: String, remedy| {
@@ -323,7 +325,7 @@ fn of_one(node: &Measured) -> Vec<Finding> {
     let Range { start, end } = node.own_clock_ms;
     let difference = start.saturating_sub(*clock_ms).max(clock_ms.saturating_sub(end));
     let problem = format!("its clock differs from that of this machine by {difference} ms");
-    let is_wrong = *clock_ms > 0 && difference > CLOCK_DIFFERENCE;
+    let is_wrong = *clock_ms > 0 && difference > MAX_CLOCK_SKEW;
     find(is_wrong, problem, "Synchronise the clocks, for example with chrony.");
     findings
 }

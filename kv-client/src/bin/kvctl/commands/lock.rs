@@ -25,10 +25,10 @@ use crate::value;
 use job::Job;
 
 /// The longest grace period between SIGTERM and SIGKILL when `kvctl lock` stops the user's command.
-const PATIENCE: Duration = Duration::from_secs(1);
+const MAX_KILL_DELAY: Duration = Duration::from_secs(1);
 
 /// How long `kvctl` waits for a lock before it tells the user that it is waiting.
-const SILENCE: Duration = Duration::from_secs(1);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 const DETAILS: &str = "\
 kvctl forwards SIGINT and SIGTERM to the command and its descendants, and holds the lock until the command exits. A
@@ -88,7 +88,7 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
     value::pass_key(&mut command, "KV_LOCK_KEY", lock.key());
     command.env("KV_LOCK_TOKEN", lock.token().to_string());
     let job = Job::start(&mut command).with_context(|| format!("cannot start {}", program.display()))?;
-    let code = guard(&lock, job, &mut signals, PATIENCE.min(args.ttl / 10)).await?;
+    let code = guard(&lock, job, &mut signals, MAX_KILL_DELAY.min(args.ttl / 10)).await?;
     tokio::select! {
         _ = signals.next() => {}
         released = lock.release() => if let Err(error) = released {
@@ -99,11 +99,11 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
     Ok(code)
 }
 
-/// Waits for the lock. Prints a message if the wait takes longer than [`SILENCE`].
+/// Waits for the lock. Prints a message if the wait takes longer than [`WAIT_NOTICE_DELAY`].
 async fn take(client: &Client, args: &LockArgs) -> Result<Lock> {
     let taking = client.try_lock(args.name.as_bytes(), args.ttl, args.wait.unwrap_or(Duration::MAX));
     tokio::pin!(taking);
-    let taken = match timeout(SILENCE, &mut taking).await {
+    let taken = match timeout(WAIT_NOTICE_DELAY, &mut taking).await {
         Ok(taken) => taken,
         Err(_elapsed) => {
             eprintln!("waiting for the lock {}", printable_bytes(args.name.as_bytes()));

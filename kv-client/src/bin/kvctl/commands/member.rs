@@ -23,7 +23,7 @@ use crate::format::Format;
 use crate::options::Global;
 use crate::output;
 
-pub(crate) use roster::{Roster, is_about_to_go, parse_id};
+pub(crate) use roster::{Roster, is_leaving, parse_id};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
@@ -61,7 +61,7 @@ pub(crate) struct PromoteArgs {
     #[arg(value_name = "NAME|ID")]
     member: String,
     #[command(flatten)]
-    patience: Patience,
+    patience: WaitArgs,
 }
 
 #[derive(Debug, Args)]
@@ -76,7 +76,7 @@ pub(crate) struct Force {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Patience {
+pub(crate) struct WaitArgs {
     /// Maximum time to wait for the node to catch up (30s, 5m). After that, kvctl exits and the change
     /// continues in the background
     #[arg(id = "wait", long = "wait", value_name = "TIME", default_value = "5m",
@@ -108,7 +108,7 @@ async fn promote(client: &Client, global: &Global, args: PromoteArgs) -> Result<
     let member = roster.member(&args.member)?;
     let mut index = None;
     if member.role == MemberRole::Learner {
-        let put = MemberChange::Put(roster::as_wished(member, WishedRole::Promotable)?);
+        let put = MemberChange::Put(roster::with_role(member, WishedRole::Promotable)?);
         index = change(client, vec![put], false).await?;
     }
     wait::until_voter(client, global, &member.node_id, args.patience.limit).await?;

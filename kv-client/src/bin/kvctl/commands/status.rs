@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::upgrade::{self, Trial};
-use crate::diagnosis::{self, Asked, ask_all_directly, check_login};
+use crate::diagnosis::{self, StatusResult, ask_all_directly, check_login};
 use crate::exit::Kind;
 use crate::format::{self, Format};
 use crate::options::Global;
@@ -97,7 +97,7 @@ fn of_one_cluster<'a>(rows: impl Iterator<Item = &'a Row>) -> u8 {
 
 /// Creates one row for each node, sorted by name. A node with several addresses gets one row. Nodes
 /// without a known name come last.
-fn rows(asked: Vec<Asked>, endpoints: &[String]) -> Vec<Row> {
+fn rows(asked: Vec<StatusResult>, endpoints: &[String]) -> Vec<Row> {
     let answers = asked.iter().flat_map(|node| &node.status);
     let answered: BTreeSet<_> = answers.map(|status| status.client_address.clone()).collect();
     let mut names = BTreeMap::new();
@@ -106,7 +106,7 @@ fn rows(asked: Vec<Asked>, endpoints: &[String]) -> Vec<Row> {
     }
     let mut ids = BTreeSet::new();
     let mut rows = Vec::new();
-    for Asked { address, status, .. } in asked {
+    for StatusResult { address, status, .. } in asked {
         let (name, client_address) = match &status {
             Ok(status) if !status.node_id.is_empty() && !ids.insert(status.node_id.clone()) => continue,
             Ok(status) if status.client_address.is_empty() => (Some(status.name.clone()), address),

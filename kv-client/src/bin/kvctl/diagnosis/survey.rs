@@ -12,7 +12,7 @@ use serde::Deserialize;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::{Asked, Reach, answers, newest};
+use super::{Reach, StatusResult, answers, newest};
 use crate::options::{Global, MIN_GRACE};
 use crate::pages;
 
@@ -20,7 +20,7 @@ use crate::pages;
 const PEER_STATUS_TIME: Duration = Duration::from_secs(1);
 
 /// Returns the status of the endpoints and of the members that they list, by whichever route is faster.
-pub(crate) async fn ask_all(client: &Client, global: &Global) -> Vec<Asked> {
+pub(crate) async fn ask_all(client: &Client, global: &Global) -> Vec<StatusResult> {
     let mut survey = Survey::start(client, global);
     survey.gather(MIN_GRACE).await;
     survey.finish()
@@ -28,7 +28,7 @@ pub(crate) async fn ask_all(client: &Client, global: &Global) -> Vec<Asked> {
 
 /// Like [`ask_all`], for a command that reports on the client addresses. Each running member gets the whole
 /// `--timeout` to answer at its own address.
-pub(crate) async fn ask_all_directly(client: &Client, global: &Global) -> Vec<Asked> {
+pub(crate) async fn ask_all_directly(client: &Client, global: &Global) -> Vec<StatusResult> {
     let mut survey = Survey::start(client, global);
     survey.gather(global.grace()).await;
     while survey.awaits_running_member() && survey.receive().await {}
@@ -39,10 +39,10 @@ struct Survey<'a> {
     client: &'a Client,
     global: &'a Global,
     began: Instant,
-    requests: JoinSet<Asked>,
+    requests: JoinSet<StatusResult>,
     /// The addresses of `requests`.
     pending: BTreeSet<String>,
-    nodes: Vec<Asked>,
+    nodes: Vec<StatusResult>,
     /// The statuses that a node has collected over the peer ports.
     relayed: Vec<NodeReport>,
 }
@@ -71,7 +71,7 @@ impl<'a> Survey<'a> {
             let client = self.client.clone();
             self.requests.spawn(async move {
                 let report = client.report(&address).await;
-                Asked::new(address, report, Reach::Direct)
+                StatusResult::new(address, report, Reach::Direct)
             });
         }
     }
@@ -133,11 +133,11 @@ impl<'a> Survey<'a> {
     }
 
     /// Replaces the failures at the client addresses of members whose status is available in another way.
-    fn finish(mut self) -> Vec<Asked> {
+    fn finish(mut self) -> Vec<StatusResult> {
         let waited = Duration::from_secs(self.began.elapsed().as_secs());
         for address in std::mem::take(&mut self.pending) {
             let error = NodeError { address: address.clone(), problem: Problem::NoReply(waited) };
-            self.nodes.push(Asked::new(address, Err(error), Reach::Direct));
+            self.nodes.push(StatusResult::new(address, Err(error), Reach::Direct));
         }
         let missed = self.missed();
         // A timeout suggests a port-forward only if some member answers at an address that is not its own.
@@ -151,20 +151,20 @@ impl<'a> Survey<'a> {
             if !self.global.endpoints.contains(&address) {
                 self.nodes.retain(|node| node.address != address || node.status.is_ok());
             }
-            self.nodes.push(Asked::new(address, Ok(report), reach));
+            self.nodes.push(StatusResult::new(address, Ok(report), reach));
         }
         self.nodes
     }
 }
 
-fn has_timed_out(node: &Asked) -> bool {
+fn has_timed_out(node: &StatusResult) -> bool {
     node.status.as_ref().is_err_and(|error| {
         matches!(error.problem, Problem::ConnectTimeout(_) | Problem::NoReply(_) | Problem::Silent(_))
     })
 }
 
 /// Returns the statuses that the member with the newest log gets over the peer ports.
-async fn relayed_statuses(global: &Global, nodes: &[Asked]) -> Option<Vec<NodeReport>> {
+async fn relayed_statuses(global: &Global, nodes: &[StatusResult]) -> Option<Vec<NodeReport>> {
     #[derive(Deserialize)]
     struct Page {
         members: Vec<Member>,
@@ -175,7 +175,8 @@ async fn relayed_statuses(global: &Global, nodes: &[Asked]) -> Option<Vec<NodeRe
     }
 
     let relay = newest(nodes)?;
-    let is_relay = |node: &&Asked| node.status.as_ref().is_ok_and(|status| status.node_id == relay.node_id);
+    let is_relay =
+        |node: &&StatusResult| node.status.as_ref().is_ok_and(|status| status.node_id == relay.node_id);
     let address = &nodes.iter().find(is_relay)?.address;
     let page = timeout(
         global.timeout.saturating_add(PEER_STATUS_TIME),

@@ -19,7 +19,7 @@ use crate::options::Global;
 const TTL: Duration = Duration::from_secs(60);
 
 /// The number of sessions, leases or watches that the load opens at the same time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENCY: usize = 64;
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct BackgroundArgs {
@@ -81,13 +81,13 @@ impl BackgroundArgs {
             let client = clients::connect(global, true);
             async move { Ok(client?.delete(key(u64::MAX)).await?) }
         });
-        run_all(sessions, AT_ONCE).await?;
+        run_all(sessions, MAX_CONCURRENCY).await?;
         let leases = (0..self.leases).map(|_| {
             let client = client.clone();
             async move { Ok(client.lease(TTL).await?) }
         });
         let mut tasks = JoinSet::new();
-        for lease in run_all(leases, AT_ONCE).await? {
+        for lease in run_all(leases, MAX_CONCURRENCY).await? {
             tasks.spawn(async move {
                 lease.lost().await;
                 anyhow!("lease {} is lost", lease.id())
@@ -96,7 +96,7 @@ impl BackgroundArgs {
         let single = (0..self.watches).map(|number| client.watch(key(number)));
         let ranges = (0..self.range_watches).map(|_| client.watch_range(key(0), key(u64::MAX)));
         let watches = single.chain(ranges).map(|watch| async { Ok(watch.start().await?) });
-        for mut watch in run_all(watches, AT_ONCE).await? {
+        for mut watch in run_all(watches, MAX_CONCURRENCY).await? {
             tasks.spawn(async move {
                 loop {
                     if let Err(error) = watch.next().await {

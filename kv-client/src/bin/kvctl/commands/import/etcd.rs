@@ -35,9 +35,9 @@ use leases::Leases;
 use source::Source;
 
 /// The maximum number of changes in one transaction. The import also starts a new transaction before the size
-/// of the current one exceeds [`BYTES_AT_ONCE`].
-const CHANGES_AT_ONCE: usize = 100;
-const BYTES_AT_ONCE: usize = 1 << 20;
+/// of the current one exceeds [`MAX_BATCH_BYTES`].
+const MAX_BATCH_CHANGES: usize = 100;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// The import assumes that a key belongs to no lock or election if its value has more bytes than this; see
 /// [`is_candidate`].
@@ -224,7 +224,7 @@ impl Mirror<'_> {
             tokio::select! {
                 changes = self.source.next(&mut last) => self.apply(changes?).await?,
                 _ = leases.tick() => {
-                    self.leases.end_others(&self.source.leases().await?).await;
+                    self.leases.revoke_others(&self.source.leases().await?).await;
                     self.check_leases().await?;
                 }
                 () = switch.notified() => until = self.source.revision().await?,
@@ -261,8 +261,8 @@ impl Mirror<'_> {
         let (mut changes, mut keys, mut bytes) = (Vec::<(bool, &KeyValue)>::new(), BTreeSet::new(), 0);
         for (is_put, pair) in pairs {
             let length = pair.key.len() + pair.value.len();
-            let is_full = changes.len() == CHANGES_AT_ONCE || bytes + length > BYTES_AT_ONCE;
-            if is_full || changes.iter().any(|(_, other)| are_rivals(pair, other)) || !keys.insert(&pair.key)
+            let is_full = changes.len() == MAX_BATCH_CHANGES || bytes + length > MAX_BATCH_BYTES;
+            if is_full || changes.iter().any(|(_, other)| may_compete(pair, other)) || !keys.insert(&pair.key)
             {
                 self.commit(std::mem::take(&mut changes)).await?;
                 keys = BTreeSet::from([&pair.key]);
@@ -360,7 +360,7 @@ fn is_candidate(pair: &KeyValue) -> bool {
 }
 
 /// Whether two keys may be candidates for the same lock or election.
-fn are_rivals(one: &KeyValue, other: &KeyValue) -> bool {
+fn may_compete(one: &KeyValue, other: &KeyValue) -> bool {
     let name =
         |pair: &KeyValue| pair.key.slice(..pair.key.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
     is_candidate(one) && is_candidate(other) && one.lease != other.lease && name(one) == name(other)

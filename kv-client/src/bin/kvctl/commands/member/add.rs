@@ -10,11 +10,11 @@ use kv_client::input::arguments::trim;
 use kv_client::protocol::{MemberChange, MemberRole, MemberStatus, NodeStatus, WishedMember, WishedRole};
 use kv_client::{Client, NodeError, Problem};
 
-use super::{Force, Patience, Roster, change, is_about_to_go, parse_id, tell, wait};
+use super::{Force, Roster, WaitArgs, change, is_leaving, parse_id, tell, wait};
 use crate::options::Global;
 
 /// The maximum time to wait until a node that was just started answers.
-const STARTING: Duration = Duration::from_secs(3);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct AddArgs {
@@ -38,7 +38,7 @@ pub(crate) struct AddArgs {
     #[command(flatten)]
     force: Force,
     #[command(flatten)]
-    patience: Patience,
+    patience: WaitArgs,
 }
 
 #[derive(Debug, Args)]
@@ -61,7 +61,7 @@ pub(crate) struct ReplaceArgs {
     #[command(flatten)]
     force: Force,
     #[command(flatten)]
-    patience: Patience,
+    patience: WaitArgs,
 }
 
 fn address(text: &str) -> Result<String, Infallible> {
@@ -70,7 +70,7 @@ fn address(text: &str) -> Result<String, Infallible> {
 
 /// The reason why a node cannot be added.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Misfit {
+pub(crate) enum AddError {
     #[error(
         "the node at {client} reports that its {what} is {found}, not {expected}: correct this command or the node's \
          options"
@@ -89,9 +89,9 @@ pub(crate) enum Misfit {
     NameTaken { name: String, id: String, replace: String },
 }
 
-fn name_taken(global: &Global, member: &MemberStatus) -> Misfit {
+fn name_taken(global: &Global, member: &MemberStatus) -> AddError {
     let replace = format!("{} {}", global.subcommand("member replace"), shell_operand(&member.name, ""));
-    Misfit::NameTaken { name: member.name.clone(), id: member.node_id.clone(), replace }
+    AddError::NameTaken { name: member.name.clone(), id: member.node_id.clone(), replace }
 }
 
 pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Result<()> {
@@ -119,7 +119,7 @@ pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Resu
         wished.role = WishedRole::Voter;
     }
     let (name, mut index) = (wished.name.clone(), None);
-    if !member.is_some_and(|member| is_as_wished(member, &wished)) {
+    if !member.is_some_and(|member| matches_request(member, &wished)) {
         index = change(client, vec![MemberChange::Put(wished)], args.force.on).await?;
     }
     match role {
@@ -131,7 +131,7 @@ pub(crate) async fn add(client: &Client, global: &Global, args: AddArgs) -> Resu
 }
 
 /// Whether the member already has the requested role, name and addresses.
-fn is_as_wished(member: &MemberStatus, wished: &WishedMember) -> bool {
+fn matches_request(member: &MemberStatus, wished: &WishedMember) -> bool {
     let role = match wished.role {
         WishedRole::Voter => MemberRole::Voter,
         WishedRole::Learner => MemberRole::Learner,
@@ -146,7 +146,7 @@ fn is_as_wished(member: &MemberStatus, wished: &WishedMember) -> bool {
 pub(crate) async fn replace(client: &Client, global: &Global, args: ReplaceArgs) -> Result<()> {
     let roster = Roster::of(client, global).await?;
     let limit = args.patience.limit;
-    let Newcomer { name, id, role, index } = put_in_place(client, global, &roster, args).await?;
+    let Replacement { name, id, role, index } = replace_member(client, global, &roster, args).await?;
     match role {
         WishedRole::Promotable => wait::until_voter(client, global, &id, limit).await?,
         _ => wait::until_caught_up(client, global, &id, &roster, limit).await?,
@@ -155,7 +155,7 @@ pub(crate) async fn replace(client: &Client, global: &Global, args: ReplaceArgs)
 }
 
 /// A member that has replaced another member.
-struct Newcomer {
+struct Replacement {
     name: String,
     id: String,
     role: WishedRole,
@@ -163,21 +163,21 @@ struct Newcomer {
     index: Option<u64>,
 }
 
-impl Newcomer {
+impl Replacement {
     /// Describes a member that an earlier run of the command has already added.
     fn found(member: &MemberStatus) -> Self {
         let (name, id) = (member.name.clone(), member.node_id.clone());
-        Self { name, id, role: counts_for(member.role), index: None }
+        Self { name, id, role: replacement_role(member.role), index: None }
     }
 }
 
 /// Replaces the member, unless an earlier attempt has already replaced it.
-async fn put_in_place(
+async fn replace_member(
     client: &Client,
     global: &Global,
     roster: &Roster,
     args: ReplaceArgs,
-) -> Result<Newcomer> {
+) -> Result<Replacement> {
     let old = match roster.member(&args.old) {
         Ok(old) => old,
         Err(unknown) => {
@@ -189,7 +189,7 @@ async fn put_in_place(
                 printable(&args.old),
                 printable(&newcomer.name)
             );
-            return Ok(Newcomer::found(newcomer));
+            return Ok(Replacement::found(newcomer));
         }
     };
     let candidate = Candidate {
@@ -200,15 +200,15 @@ async fn put_in_place(
         must_answer: false,
     };
     let asked = candidate.client.clone();
-    let mut wished = candidate.wished(client, global, roster, counts_for(old.role)).await?;
+    let mut wished = candidate.wished(client, global, roster, replacement_role(old.role)).await?;
     let (name, id) = (wished.name.clone(), format!("{:016x}", wished.id));
     if let Some(newcomer) = roster.with_id(&id) {
-        if id == old.node_id || is_about_to_go(old) {
+        if id == old.node_id || is_leaving(old) {
             eprintln!(
                 "note: the node at {} is member {id}, so its data directory is not lost: nothing to change",
                 printable(&asked)
             );
-            return Ok(Newcomer::found(newcomer));
+            return Ok(Replacement::found(newcomer));
         }
         if newcomer.voter {
             wished.role = WishedRole::Voter;
@@ -221,11 +221,11 @@ async fn put_in_place(
     let role = wished.role;
     let changes = vec![MemberChange::Remove { id: parse_id(&old.node_id)? }, MemberChange::Put(wished)];
     let index = change(client, changes, args.force.on).await?;
-    Ok(Newcomer { name, id, role, index })
+    Ok(Replacement { name, id, role, index })
 }
 
 /// Returns the role to request for the node that replaces a member with this role.
-const fn counts_for(role: MemberRole) -> WishedRole {
+const fn replacement_role(role: MemberRole) -> WishedRole {
     match role {
         MemberRole::Learner | MemberRole::Demoting | MemberRole::Leaving => WishedRole::Learner,
         MemberRole::Promotable => WishedRole::Promotable,
@@ -263,14 +263,14 @@ impl Candidate {
             }
             (Err(NodeError { problem: Problem::WrongCluster { found, expected }, .. }), _) => {
                 let (found, expected) = (format!("{found:032x}"), format!("{expected:032x}"));
-                return Err(Misfit::OtherCluster { client: self.client, found, expected }.into());
+                return Err(AddError::OtherCluster { client: self.client, found, expected }.into());
             }
             (Err(NodeError { problem, .. }), Some(id)) if self.must_answer => {
-                return Err(Misfit::Unconfirmed { client: self.client, id: id.clone(), problem }.into());
+                return Err(AddError::Unconfirmed { client: self.client, id: id.clone(), problem }.into());
             }
             (Err(_silent), Some(id)) => (parse_id(id)?, roster.leader.cluster_version),
             (Err(NodeError { problem, .. }), None) => {
-                return Err(Misfit::Silent { client: self.client, problem }.into());
+                return Err(AddError::Silent { client: self.client, problem }.into());
             }
         };
         let Self { name, peer: peer_address, client: client_address, .. } = self;
@@ -278,28 +278,28 @@ impl Candidate {
     }
 
     /// Requests the node's status. The node may still be starting, so failed connections are retried for up
-    /// to [`STARTING`], adjusted to `--timeout`. With `--id`, the node need not run yet, and there is no retry.
+    /// to [`STARTUP_TIMEOUT`], adjusted to `--timeout`. With `--id`, the node need not run yet, and there is no retry.
     async fn asked(&self, client: &Client, global: &Global) -> Result<NodeStatus, NodeError> {
-        let give_up = Instant::now() + STARTING.max(global.grace()).min(global.timeout);
+        let give_up = Instant::now() + STARTUP_TIMEOUT.max(global.grace()).min(global.timeout);
         loop {
             match client.status(&self.client).await {
                 Err(NodeError { problem: Problem::Unreachable(_) | Problem::ConnectTimeout(_), .. })
                     if self.id.is_none() && Instant::now() < give_up =>
                 {
-                    tokio::time::sleep(STARTING / 20).await;
+                    tokio::time::sleep(STARTUP_TIMEOUT / 20).await;
                 }
                 answer => return answer,
             }
         }
     }
 
-    fn check(&self, status: &NodeStatus, roster: &Roster) -> Result<(), Misfit> {
+    fn check(&self, status: &NodeStatus, roster: &Roster) -> Result<(), AddError> {
         let client = || self.client.clone();
         if let (Some(found), Some(expected)) = (&status.cluster_id, &roster.leader.cluster_id)
             && found != expected
         {
             let (found, expected) = (found.clone(), expected.clone());
-            return Err(Misfit::OtherCluster { client: client(), found, expected });
+            return Err(AddError::OtherCluster { client: client(), found, expected });
         }
         let said = [
             ("name", &status.name, Some(&self.name)),
@@ -312,6 +312,6 @@ impl Candidate {
         });
         let Some((what, found, expected)) = differs else { return Ok(()) };
         let (found, expected) = (found.clone(), expected.clone());
-        Err(Misfit::Other { client: client(), what, found, expected })
+        Err(AddError::Other { client: client(), what, found, expected })
     }
 }

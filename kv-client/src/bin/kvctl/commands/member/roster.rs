@@ -24,7 +24,7 @@ pub(crate) struct Roster {
 /// The text is not a valid node id.
 #[derive(Debug, thiserror::Error)]
 #[error("{0:?} is not a node id (expected 16 hex digits, not all 0)")]
-pub(crate) struct NotAnId(String);
+pub(crate) struct InvalidNodeId(String);
 
 impl Roster {
     /// Polls the status of all nodes until it shows a working leader.
@@ -63,17 +63,17 @@ impl Roster {
     /// method then returns the member that is not being removed.
     pub(crate) fn named(&self, name: &str) -> Option<&MemberStatus> {
         let namesakes = self.leader.members.iter().filter(|member| member.name == name);
-        namesakes.min_by_key(|member| is_about_to_go(member))
+        namesakes.min_by_key(|member| is_leaving(member))
     }
 }
 
 /// Whether the membership change in progress removes this member.
-pub(crate) const fn is_about_to_go(member: &MemberStatus) -> bool {
+pub(crate) const fn is_leaving(member: &MemberStatus) -> bool {
     matches!(member.role, MemberRole::Outgoing | MemberRole::Leaving)
 }
 
 /// Builds a request that changes a member's role and keeps its other properties.
-pub(crate) fn as_wished(member: &MemberStatus, role: WishedRole) -> Result<WishedMember, NotAnId> {
+pub(crate) fn with_role(member: &MemberStatus, role: WishedRole) -> Result<WishedMember, InvalidNodeId> {
     Ok(WishedMember {
         id: parse_id(&member.node_id)?,
         name: member.name.clone(),
@@ -85,8 +85,8 @@ pub(crate) fn as_wished(member: &MemberStatus, role: WishedRole) -> Result<Wishe
 }
 
 /// Parses a node id of 16 hex digits.
-pub(crate) fn parse_id(text: &str) -> Result<u64, NotAnId> {
+pub(crate) fn parse_id(text: &str) -> Result<u64, InvalidNodeId> {
     let is_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let id = if is_hex { u64::from_str_radix(text, 16).unwrap_or(0) } else { 0 };
-    if id == 0 { Err(NotAnId(text.to_owned())) } else { Ok(id) }
+    if id == 0 { Err(InvalidNodeId(text.to_owned())) } else { Ok(id) }
 }

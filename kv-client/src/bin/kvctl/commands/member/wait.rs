@@ -58,7 +58,7 @@ async fn until(
                 return Ok(());
             }
             show(&bar, &roster.leader, member);
-            stands = Stands { leader: &roster.leader, member }.to_string();
+            stands = CatchUpProgress { leader: &roster.leader, member }.to_string();
         }
         if Instant::now() + POLL >= end {
             bar.finish_and_clear();
@@ -71,16 +71,16 @@ async fn until(
 fn show(bar: &ProgressBar, leader: &NodeStatus, member: &MemberStatus) {
     bar.set_length(leader.log.last_index);
     bar.set_position(member.match_index.unwrap_or(0));
-    bar.set_message(printable(&Stands { leader, member }.to_string()).into_owned());
+    bar.set_message(printable(&CatchUpProgress { leader, member }.to_string()).into_owned());
 }
 
 /// The progress of a member as text.
-struct Stands<'a> {
+struct CatchUpProgress<'a> {
     leader: &'a NodeStatus,
     member: &'a MemberStatus,
 }
 
-impl fmt::Display for Stands<'_> {
+impl fmt::Display for CatchUpProgress<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { leader, member } = self;
         let role = match member.role {

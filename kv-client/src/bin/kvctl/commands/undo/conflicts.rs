@@ -78,7 +78,7 @@ impl<'a> LaterDeletes<'a> {
     }
 
     /// Enforces invariant `no lost delete` for a batch that was written at `revision`.
-    pub(super) async fn take_back(&mut self, batch: &mut [Step], revision: u64) -> Result<(), Error> {
+    pub(super) async fn revert_conflicts(&mut self, batch: &mut [Step], revision: u64) -> Result<(), Error> {
         self.read_available(revision).await?;
         for step in batch {
             // Removing the entry keeps the undo's own deletes from piling up.

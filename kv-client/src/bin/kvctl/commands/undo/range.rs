@@ -127,7 +127,7 @@ impl Run<'_> {
         while let Some(mut batch) = next_batch(&mut steps)? {
             batch.iter_mut().for_each(|step| self.deletes.skip_if_deleted(step));
             let checked = match transaction::write(self.undo.client, &mut batch, None).await? {
-                Written::At(revision) => self.deletes.take_back(&mut batch, revision).await,
+                Written::At(revision) => self.deletes.revert_conflicts(&mut batch, revision).await,
                 Written::Nothing | Written::ConditionFailed => Ok(()),
             };
             batch.iter().for_each(|step| self.record(step));

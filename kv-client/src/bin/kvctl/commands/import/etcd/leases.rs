@@ -13,7 +13,7 @@ use tokio::time::sleep;
 const CHECK: Duration = Duration::from_millis(200);
 
 /// The maximum number of leases that are renewed or read at the same time.
-pub(super) const AT_ONCE: usize = 100;
+pub(super) const MAX_CONCURRENCY: usize = 100;
 
 type Known = Arc<Mutex<BTreeMap<i64, Lease>>>;
 
@@ -72,7 +72,7 @@ impl Leases {
     }
 
     /// Revokes each copied lease that is not in `existing`, the set of leases that etcd still has.
-    pub(super) async fn end_others(&self, existing: &BTreeSet<i64>) {
+    pub(super) async fn revoke_others(&self, existing: &BTreeSet<i64>) {
         let ended: Vec<_> = lock(&self.known).keys().filter(|id| !existing.contains(id)).copied().collect();
         for id in ended {
             self.forget(id);
@@ -88,11 +88,11 @@ impl Drop for Leases {
     }
 }
 
-/// Makes the calls, [`AT_ONCE`] at a time.
+/// Makes the calls, [`MAX_CONCURRENCY`] at a time.
 pub(super) async fn in_groups<T>(
     mut calls: impl Iterator<Item: Future<Output = Result<T, Error>>>,
 ) -> Result<(), Error> {
-    while !try_join_all(calls.by_ref().take(AT_ONCE)).await?.is_empty() {}
+    while !try_join_all(calls.by_ref().take(MAX_CONCURRENCY)).await?.is_empty() {}
     Ok(())
 }
 
@@ -104,8 +104,9 @@ fn lock(known: &Known) -> MutexGuard<'_, BTreeMap<i64, Lease>> {
 async fn renew(client: Client, known: Known) {
     loop {
         let is_due = |(_, lease): &(&i64, &Lease)| !lease.is_expired && lease.due <= Instant::now();
-        let due: Vec<_> = lock(&known).iter().filter(is_due).map(|(id, _)| *id).take(AT_ONCE).collect();
-        let is_idle = due.len() < AT_ONCE;
+        let due: Vec<_> =
+            lock(&known).iter().filter(is_due).map(|(id, _)| *id).take(MAX_CONCURRENCY).collect();
+        let is_idle = due.len() < MAX_CONCURRENCY;
         let renewed = due.into_iter().map(|id| {
             let client = client.clone();
             async move { (id, client.renew_lease(id.cast_unsigned()).await) }

@@ -16,10 +16,10 @@ use kv_client::command::{
 };
 use kv_client::etcd::mvccpb::KeyValue;
 
-use super::{BYTES_AT_ONCE, CHANGES_AT_ONCE, RESTORE_AGAIN, operation};
+use super::{MAX_BATCH_BYTES, MAX_BATCH_CHANGES, RESTORE_AGAIN, operation};
 
 /// The maximum number of transactions in flight.
-const REVISIONS_AT_ONCE: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 
 /// A put, or the deletion of a key.
 pub(super) struct Change {
@@ -29,7 +29,7 @@ pub(super) struct Change {
 
 /// Whether a revision needs [`revoked_by`] or [`large`], because its changes may not fit into a request.
 pub(super) fn is_large(revision: &[Change]) -> bool {
-    revision.len() > CHANGES_AT_ONCE || size(revision) > BYTES_AT_ONCE
+    revision.len() > MAX_BATCH_CHANGES || size(revision) > MAX_BATCH_BYTES
 }
 
 fn size(revision: &[Change]) -> usize {
@@ -49,10 +49,10 @@ pub(super) fn check_revision(found: u64, expected: i64) -> Result<()> {
 /// Returns the transactions for as many of the first revisions as can be in flight together.
 fn chain<'a>(revisions: &[&'a [Change]]) -> Vec<Transaction<'a>> {
     let (mut chain, mut compare, mut changed, mut bytes) = (Vec::new(), Vec::new(), HashSet::new(), 0);
-    for revision in revisions.iter().take(REVISIONS_AT_ONCE).take_while(|revision| !is_large(revision)) {
+    for revision in revisions.iter().take(MAX_IN_FLIGHT).take_while(|revision| !is_large(revision)) {
         let Some((last, others)) = revision.split_last() else { break };
         bytes += size(revision);
-        if bytes > BYTES_AT_ONCE {
+        if bytes > MAX_BATCH_BYTES {
             break;
         }
         let then = revision.iter().map(|change| operation(change.is_put, &change.pair)).collect();
@@ -117,7 +117,7 @@ pub(super) async fn large(client: &Client, revision: &[Change]) -> Result<()> {
             _ => runs.push((change, None)),
         }
     }
-    let (mut then, is_long) = (Vec::new(), size(revision) > BYTES_AT_ONCE);
+    let (mut then, is_long) = (Vec::new(), size(revision) > MAX_BATCH_BYTES);
     for (Change { is_put, pair }, end) in &runs {
         then.push(match (operation(*is_put, pair), end) {
             (_, Some(end)) => Operation::Delete(Delete {
@@ -150,7 +150,7 @@ pub(super) async fn check_values(client: &Client, mut pairs: &[KeyValue]) -> Res
         let mut bytes = 0;
         let fits = |pair: &&KeyValue| {
             bytes += pair.key.len() + pair.value.len();
-            bytes <= BYTES_AT_ONCE
+            bytes <= MAX_BATCH_BYTES
         };
         let (group, rest) = pairs.split_at(pairs.iter().take_while(fits).count().max(1));
         let compare = group.iter().map(|pair| Comparison::equal(&pair.key, Target::Value(&pair.value)));

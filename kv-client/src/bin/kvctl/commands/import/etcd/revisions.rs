@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 use super::leases::{Leases, in_groups};
 use super::replay::{self, Change, check_revision};
 use super::source::Source;
-use super::{BYTES_AT_ONCE, EtcdArgs, LEASE_CHECK, RESTORE_AGAIN, compare};
+use super::{EtcdArgs, LEASE_CHECK, MAX_BATCH_BYTES, RESTORE_AGAIN, compare};
 use crate::signals::Signals;
 
 /// The time to live for a lease that has ended in etcd before the import could copy it.
@@ -229,7 +229,7 @@ impl<'a> Follower<'a> {
 /// the future, no change is lost.
 async fn arrived(source: &mut Source, mut last: i64) -> Result<Vec<Event>> {
     let (mut events, mut bytes) = (source.next(&mut last).await?, 0);
-    while bytes < BYTES_AT_ONCE
+    while bytes < MAX_BATCH_BYTES
         && let Some(more) = source.next(&mut last).now_or_never().transpose()?
     {
         bytes += more.iter().map(Event::encoded_len).sum::<usize>();

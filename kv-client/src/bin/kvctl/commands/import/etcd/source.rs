@@ -22,7 +22,7 @@ use prost::Message;
 use tokio::time::error::Elapsed;
 use tokio::time::sleep;
 
-use super::leases::AT_ONCE;
+use super::leases::MAX_CONCURRENCY;
 use super::metered::Metered;
 use super::{EtcdArgs, RESTORE_AGAIN, START_AGAIN};
 use crate::exit::Usage;
@@ -139,7 +139,7 @@ impl Source {
     pub(super) async fn granted_ttls(&mut self, ids: &[i64]) -> Result<Vec<Option<Duration>>> {
         let mut ttls = Vec::new();
         while ttls.len() < ids.len() {
-            let next = ids[ttls.len()..].iter().take(AT_ONCE);
+            let next = ids[ttls.len()..].iter().take(MAX_CONCURRENCY);
             let requests: Vec<_> = next.map(|&id| LeaseTimeToLiveRequest { id, keys: false }).collect();
             let calls =
                 requests.iter().map(|request| self.grpc.call("etcdserverpb.Lease/LeaseTimeToLive", request));
