@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::commands::{self, Codec, undecodable};
-use super::copies::Copied;
+use super::copies::StateCopy;
 use super::digest::variants;
 use super::encoding::{SKIPPED_VARIANT, UNSUPPORTED};
 use super::ending::panic_text;
@@ -121,12 +121,12 @@ impl<A: Application> StateMachine for Simple<A> {
     }
 
     fn prepare_digest(&self, version: u32) -> Option<Digester> {
-        let state = Copied::new(self.0.clone());
+        let state = StateCopy::new(self.0.clone());
         Some(Box::new(move || state.state_digest(version)))
     }
 
     fn restore(&mut self, reader: &mut dyn Read) -> Result<(), ApplyError> {
-        drop(Copied::new(std::mem::replace(&mut self.0, read_state(reader)?)));
+        drop(StateCopy::new(std::mem::replace(&mut self.0, read_state(reader)?)));
         Ok(())
     }
 }
@@ -159,12 +159,12 @@ fn read_state<A: Application>(reader: &mut dyn Read) -> Result<A, ApplyError> {
 
 /// Returns the view that writes `state` in its form of `version`.
 pub(super) fn frozen<A: Application>(state: A, version: u32) -> Box<dyn SnapshotView> {
-    Box::new(Frozen { state: Copied::new(state), version })
+    Box::new(Frozen { state: StateCopy::new(state), version })
 }
 
 /// A snapshot that does not decode would stop the replica permanently, once the log is discarded. So each one is decoded.
 struct Frozen<A> {
-    state: Copied<A>,
+    state: StateCopy<A>,
     version: u32,
 }
 
@@ -172,7 +172,7 @@ struct Frozen<A> {
 fn check<A: Application>(written: &mut dyn Read, expected: Option<u64>) -> io::Result<()> {
     let state =
         read_state::<A>(written).map_err(|error| io::Error::other(format!("{error}. {UNSUPPORTED}")))?;
-    let state = Copied::new(state);
+    let state = StateCopy::new(state);
     if expected.is_some() && variants(&*state) != expected {
         return Err(io::Error::other(format!("in the state, {SKIPPED_VARIANT}")));
     }

@@ -67,7 +67,7 @@ impl<M: StateMachine> Replica<M> {
     /// [`BackupError`]. While the state of this replica may be wrong, the call saves only to a new path.
     pub async fn save_backup(&self, path: impl AsRef<Path>) -> Result<Backup, BackupError> {
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(BackupError::Unavailable)?;
-        self.comparison.proof.checked().await;
+        self.comparison.replay_check.checked().await;
         if let Some(problem) = self.wrong_state() {
             if path.as_ref().exists() {
                 return Err(BackupError::Refused(format!(

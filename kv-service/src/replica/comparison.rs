@@ -22,8 +22,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
-use super::proof::{Proof, Replay};
-use super::protocol::{Difference, Question, Request};
+use super::proof::{Replay, ReplayCheck};
+use super::protocol::{Difference, DigestRequest, Request};
 use super::{lock, versions};
 use crate::node::calls::forward::Forwarder;
 use round::Answer;
@@ -36,7 +36,7 @@ const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 const DIGEST_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The longest time by which a comparison delays a stop.
-const LAST_ROUND: Duration = Duration::from_millis(250);
+const SHUTDOWN_ROUND_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The pause while a starting replica waits for a leader.
 const START_PAUSE: Duration = Duration::from_millis(50);
@@ -52,7 +52,7 @@ pub(super) struct Comparison<M: StateMachine> {
     forwarder: Forwarder,
     /// `None` if this replica takes no part.
     interval: Option<Duration>,
-    pub(super) proof: Proof,
+    pub(super) replay_check: ReplayCheck,
     state: Mutex<State>,
     /// Held while a digest runs, so that at most one copy of the state exists for digests.
     digests: Arc<tokio::sync::Mutex<()>>,
@@ -62,7 +62,7 @@ pub(super) struct Comparison<M: StateMachine> {
 #[derive(Default)]
 struct State {
     /// The newest digest, so that an idle replica computes it only once.
-    known: Option<(Question, Fingerprint)>,
+    known: Option<(DigestRequest, Fingerprint)>,
     /// How long that digest took.
     took: Duration,
     /// The number of entries by which the next question is ahead of the log.
@@ -75,13 +75,13 @@ impl<M: StateMachine> Comparison<M> {
         node: NodeHandle<M>,
         forwarder: Forwarder,
         interval: Option<Duration>,
-        proof: Proof,
+        replay_check: ReplayCheck,
     ) -> Self {
         Self {
             node,
             forwarder,
             interval,
-            proof,
+            replay_check,
             state: Mutex::default(),
             digests: Arc::default(),
             byte_order_warning: Once::new(),
@@ -92,23 +92,23 @@ impl<M: StateMachine> Comparison<M> {
         self.interval.is_some()
     }
 
-    /// Lets the proof cover the newest commands, if the digest is fast.
+    /// Lets the replay_check cover the newest commands, if the digest is fast.
     pub(super) async fn before_stop(self: &Arc<Self>) {
-        let is_fast = lock(&self.state).took < LAST_ROUND;
+        let is_fast = lock(&self.state).took < SHUTDOWN_ROUND_TIMEOUT;
         let last_round = async {
             let applied = self.node.status().await?.applied.index;
-            (applied > self.proof.covers()).then_some(())?;
+            (applied > self.replay_check.covers()).then_some(())?;
             self.compare().await
         };
         if self.is_enabled() && is_fast {
-            drop(timeout(LAST_ROUND, last_round).await);
+            drop(timeout(SHUTDOWN_ROUND_TIMEOUT, last_round).await);
         }
     }
 
     /// Waits for a running digest, which can have the files of a state on disk open.
     pub(super) async fn finish(&self) {
         drop(self.digests.lock().await);
-        self.proof.close().await;
+        self.replay_check.close().await;
     }
 
     pub(super) fn difference(&self) -> Option<Difference> {
@@ -117,7 +117,7 @@ impl<M: StateMachine> Comparison<M> {
 
     /// Why the state of this replica may be wrong.
     pub(super) fn problem(&self) -> Option<String> {
-        self.difference().map(|found| found.to_string()).or_else(|| self.proof.problem())
+        self.difference().map(|found| found.to_string()).or_else(|| self.replay_check.problem())
     }
 
     /// Keeps the result of a comparison. While the groups stay the same, the first report stands.
@@ -134,24 +134,29 @@ impl<M: StateMachine> Comparison<M> {
 
     /// Stores this replica's answer to a question, if a majority has the same one. The answer in that majority can be
     /// from an earlier start of this replica, with another program. `is_trusted` is [`Round::is_trusted`], if known.
-    pub(super) async fn record_agreement(&self, question: Question, agreed: Fingerprint, is_trusted: bool) {
+    pub(super) async fn record_agreement(
+        &self,
+        question: DigestRequest,
+        agreed: Fingerprint,
+        is_trusted: bool,
+    ) {
         let own = self.known(question).filter(|own| !own.differs_from(agreed));
         // While a difference is known, the majority can be the wrong side, with the right member stopped.
         if let Some(fingerprint) = own.filter(|_| self.difference().is_none()) {
-            self.proof.record(question, fingerprint, is_trusted).await;
+            self.replay_check.record(question, fingerprint, is_trusted).await;
         }
     }
 
-    fn known(&self, question: Question) -> Option<Fingerprint> {
+    fn known(&self, question: DigestRequest) -> Option<Fingerprint> {
         lock(&self.state).known.filter(|(asked, _)| *asked == question).map(|(_, fingerprint)| fingerprint)
     }
 
     /// Returns `None` if the replica cannot answer now.
-    pub(super) async fn answer(&self, question: Question) -> Option<Answer> {
+    pub(super) async fn answer(&self, question: DigestRequest) -> Option<Answer> {
         let running = Arc::clone(&self.digests).lock_owned().await;
-        let (Question { at, version }, status) = (question, self.node.status().await?);
+        let (DigestRequest { at, version }, status) = (question, self.node.status().await?);
         let known = self.known(question);
-        let is_trusted = self.proof.has_passed();
+        let is_trusted = self.replay_check.has_passed();
         if known.is_some() || !self.is_enabled() {
             return Some(Answer { applied: at, fingerprint: known, took: Duration::ZERO, is_trusted });
         }
@@ -186,7 +191,7 @@ impl<M: StateMachine> Comparison<M> {
             let computed = spawn_blocking(move || (Fingerprint::compute(digester), running)).await;
             replayed = computed.ok().and_then(|(fingerprint, _)| fingerprint);
         }
-        self.proof.check(replayed).await;
+        self.replay_check.check(replayed).await;
     }
 
     /// Compares the states after the start, and whenever this replica leads or has a replay alarm, until the node stops.
@@ -201,7 +206,7 @@ impl<M: StateMachine> Comparison<M> {
         loop {
             if attempts.next().is_none() {
                 sleep(pause).await;
-                let has_alarm = !self.proof.has_passed();
+                let has_alarm = !self.replay_check.has_passed();
                 observed.wait_for(|seen| seen.role == RoleName::Leader || has_alarm).await.ok()?;
             }
             let round = self.compare().await?;
@@ -250,7 +255,7 @@ impl<M: StateMachine> Comparison<M> {
         let last = self.node.status().await?.raft.last.index;
         let distance = lock(&self.state).distance;
         let at = LogIndex(last.0 + distance);
-        let question = Question { at, version: version.or(versions::of(&members)).unwrap_or(1) };
+        let question = DigestRequest { at, version: version.or(versions::of(&members)).unwrap_or(1) };
         let answers = self.ask(&members, question).await;
         lock(&self.state).distance = match answers.values().map(|answer| answer.applied).max() {
             Some(furthest) if furthest > at => 2 * (distance + furthest.0 - at.0),
@@ -260,7 +265,11 @@ impl<M: StateMachine> Comparison<M> {
         Some(Round { question, members, answers })
     }
 
-    async fn ask(self: &Arc<Self>, members: &Configuration, question: Question) -> BTreeMap<NodeId, Answer> {
+    async fn ask(
+        self: &Arc<Self>,
+        members: &Configuration,
+        question: DigestRequest,
+    ) -> BTreeMap<NodeId, Answer> {
         let mut asked = JoinSet::new();
         for id in members.members().iter().map(|member| member.id) {
             let this = Arc::clone(self);

@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 /// A copy counts as large if its drop takes this long.
 const LARGE: Duration = Duration::from_millis(2);
 
-pub(super) struct Copied<A>(Option<A>);
+pub(super) struct StateCopy<A>(Option<A>);
 
-impl<A> Copied<A> {
+impl<A> StateCopy<A> {
     pub(super) const fn new(state: A) -> Self {
         Self(Some(state))
     }
 }
 
-impl<A> Deref for Copied<A> {
+impl<A> Deref for StateCopy<A> {
     type Target = A;
 
     fn deref(&self) -> &A {
@@ -25,7 +25,7 @@ impl<A> Deref for Copied<A> {
     }
 }
 
-impl<A> Drop for Copied<A> {
+impl<A> Drop for StateCopy<A> {
     fn drop(&mut self) {
         let began = Instant::now();
         self.0 = None;

@@ -34,7 +34,7 @@ pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
 }
 
 /// Watches the task of the node.
-pub(super) struct Ending {
+pub(super) struct ExitWatcher {
     node: AbortHandle,
     watcher: JoinHandle<Result<Result<(), Halt>, Box<dyn Any + Send>>>,
     stopped: watch::Receiver<Option<Stopped>>,
@@ -42,7 +42,7 @@ pub(super) struct Ending {
     port: oneshot::Receiver<()>,
 }
 
-impl Ending {
+impl ExitWatcher {
     /// `applied` returns the last applied entry, and `note` the reason for a shutdown that the replica itself has requested.
     pub(super) fn watch(
         task: NodeTask,
@@ -98,17 +98,17 @@ impl Ending {
 /// Returns the same listener, and a receiver that completes after its port is closed.
 pub(super) fn report_closing(inner: Box<dyn Listener>) -> (Box<dyn Listener>, oneshot::Receiver<()>) {
     let (_open, closed) = oneshot::channel();
-    (Box::new(Reporting { inner, _open }), closed)
+    (Box::new(NotifyingListener { inner, _open }), closed)
 }
 
 /// The fields are dropped in their order.
-struct Reporting {
+struct NotifyingListener {
     inner: Box<dyn Listener>,
     _open: oneshot::Sender<()>,
 }
 
 #[async_trait]
-impl Listener for Reporting {
+impl Listener for NotifyingListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         self.inner.accept().await
     }

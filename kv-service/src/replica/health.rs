@@ -16,7 +16,7 @@ use crate::node::bootstrap::RecoveredLearner;
 use crate::node::calls::forward::Forwarder;
 use crate::node::health::{NetworkFault, Problem, ProblemKind, StallDetector, stall_timeout};
 
-const CHECK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why [`Replica::compared`] does not confirm the state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,8 +56,8 @@ impl Health {
         versions: Arc<Versions<M>>,
     ) {
         let limit = stall_timeout(forwarder.election_timeout);
-        let mut commits = StallDetector::new(CHECK, forwarder.election_timeout);
-        let mut applies = StallDetector::new(CHECK, forwarder.election_timeout);
+        let mut commits = StallDetector::new(CHECK_INTERVAL, forwarder.election_timeout);
+        let mut applies = StallDetector::new(CHECK_INTERVAL, forwarder.election_timeout);
         loop {
             let Ok(status) = timeout(limit, node.status()).await else {
                 let problem =
@@ -76,13 +76,13 @@ impl Health {
                     is_commit_stuck.then(|| uncommitted(&status, &members)).or_else(|| versions.obstacle())
                 }
                 (Some(leader), _) => {
-                    let head = Request::Stuck.ask(forwarder.clone(), leader, 2 * CHECK).await;
+                    let head = Request::Stuck.ask(forwarder.clone(), leader, 2 * CHECK_INTERVAL).await;
                     head.and_then(|head| postcard::from_bytes(&head).ok())
                 }
                 (None, _) => None,
             };
             *lock(&self.cluster) = of_cluster;
-            sleep(CHECK).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 }
@@ -159,7 +159,7 @@ impl<M: StateMachine> Replica<M> {
         let observed = self.node().observe();
         if observed.has_changed().is_err() {
             let stopping = || "the replica is stopping: `stopped` returns the reason".to_owned();
-            let reason = self.ending.reason().map_or_else(stopping, |stopped| stopped.to_string());
+            let reason = self.exit.reason().map_or_else(stopping, |stopped| stopped.to_string());
             return vec![ProblemKind::Stopped.with(reason)];
         }
         let seen = observed.borrow().clone();
@@ -230,7 +230,7 @@ impl<M: StateMachine> Replica<M> {
     pub async fn compared(&self) -> Result<(), CompareError> {
         let deadline = self.proposer.deadline();
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(CompareError::Unavailable)?;
-        self.comparison.proof.checked().await;
+        self.comparison.replay_check.checked().await;
         _ = timeout_at(deadline, self.schemas.exchanged()).await;
         loop {
             let round =

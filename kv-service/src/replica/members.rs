@@ -11,7 +11,7 @@ use raft_core::types::NodeId;
 use raft_net::{Dialer, Local};
 use tokio::time::{Instant, timeout_at};
 
-use super::protocol::{Change, NewMember, Program, Request};
+use super::protocol::{Change, NewMember, Request, SupportedVersions};
 use super::versions;
 use super::{Address, Replica};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction};
@@ -150,7 +150,7 @@ impl<M: StateMachine> Replica<M> {
     /// Refuses the replica at `address` unless its application has at least the version of these members.
     async fn check_program(&self, address: &str, members: &Configuration) -> Result<(), MemberError> {
         let answer = self.ask_newcomer(address, Request::Version.encode(Bytes::new())).await?;
-        let refusal = Program::answered(&answer.head).too_old_for(members);
+        let refusal = SupportedVersions::answered(&answer.head).too_old_for(members);
         refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
     }
 

@@ -111,7 +111,7 @@ use crate::node::{calls, places, wiring};
 use changes::Changer;
 use commands::Codec;
 use comparison::Comparison;
-use ending::Ending;
+use ending::ExitWatcher;
 use health::Health;
 use proposals::Proposer;
 use schemas::Schemas;
@@ -123,7 +123,7 @@ use versions::Versions;
 /// command. Call [`stop`](Self::stop) before you start another replica in the same directory.
 pub struct Replica<M: StateMachine> {
     proposer: Proposer<M>,
-    ending: Ending,
+    exit: ExitWatcher,
     versions: Arc<Versions<M>>,
     comparison: Arc<Comparison<M>>,
     schemas: Arc<Schemas>,
@@ -330,7 +330,7 @@ impl<M: StateMachine> Replica<M> {
     /// Waits until the replica has stopped by itself, for example after a failure of its disk or a panic in `apply`.
     /// The replica then serves nothing, so the program should end. The reason is also in the log.
     pub async fn stopped(&self) -> Stopped {
-        self.ending.stopped().await
+        self.exit.stopped().await
     }
 
     /// Returns a stream with the current leader, and then with each change.
@@ -365,7 +365,7 @@ impl<M: StateMachine> Replica<M> {
         self.tasks.shutdown().await;
         self.comparison.finish().await;
         self.schemas.close().await;
-        self.ending.finish(self.directory.path()).await?;
+        self.exit.finish(self.directory.path()).await?;
         places::record_clean_stop(&self.directory.side_files()).await;
         Ok(())
     }
@@ -373,7 +373,7 @@ impl<M: StateMachine> Replica<M> {
 
 impl<M: StateMachine> Drop for Replica<M> {
     fn drop(&mut self) {
-        self.ending.kill();
+        self.exit.kill();
     }
 }
 

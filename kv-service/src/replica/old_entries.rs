@@ -14,10 +14,10 @@ use super::comparison::Comparison;
 use super::encoding::Stored;
 use super::versions;
 
-const CHECK: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The pause after a failed snapshot.
-const RETRY: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) struct OldEntries {
     newest: u32,
@@ -78,7 +78,7 @@ impl OldEntries {
         }
         self.is_taking.store(true, Ordering::Relaxed);
         node.wait_applied(rise).await.ok()?;
-        comparison.proof.checked().await;
+        comparison.replay_check.checked().await;
         loop {
             let status = node.status().await?;
             // A correct program gets the right state from the log only while no snapshot has the wrong one.
@@ -86,11 +86,11 @@ impl OldEntries {
             self.is_taking.store(is_right, Ordering::Relaxed);
             if is_right && self.need_snapshot(&status) && !status.is_creating_snapshot {
                 if status.failed_snapshots > 0 {
-                    sleep(RETRY).await;
+                    sleep(RETRY_DELAY).await;
                 }
                 node.trigger_snapshot().await;
             }
-            sleep(CHECK).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 }

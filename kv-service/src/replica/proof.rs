@@ -17,7 +17,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::fingerprint::{BYTE_ORDER_ADVICE, Fingerprint};
 use super::lock;
-use super::protocol::Question;
+use super::protocol::DigestRequest;
 use super::records::RecordFile;
 use crate::node::data_dir::{SideFiles, SmallFile};
 
@@ -26,12 +26,12 @@ use crate::node::data_dir::{SideFiles, SmallFile};
 struct Agreed {
     /// The file can outlast the log beside it.
     node: NodeId,
-    question: Question,
+    question: DigestRequest,
     fingerprint: Fingerprint,
     replay_differs: bool,
 }
 
-pub(super) struct Proof {
+pub(super) struct ReplayCheck {
     node: NodeId,
     file: RecordFile,
     agreed: Mutex<Option<Agreed>>,
@@ -41,7 +41,7 @@ pub(super) struct Proof {
 /// Gets the digester at the stored entry, or is closed if the state skips that entry.
 pub(super) type Replay = oneshot::Receiver<Digester>;
 
-impl Proof {
+impl ReplayCheck {
     pub(super) fn load(files: SideFiles, node: NodeId) -> Self {
         let file = RecordFile::new(files, SmallFile::Digest);
         let agreed = file.load::<Agreed>().filter(|agreed| agreed.node == node);
@@ -63,7 +63,7 @@ impl Proof {
     pub(super) fn prepare<M: StateMachine>(&self, version: u32, parts: &mut ExtraParts<M>) -> Replay {
         let (sender, replay) = oneshot::channel();
         let question = lock(&self.agreed).map(|agreed| agreed.question);
-        if let Some(Question { at, .. }) = question.filter(|question| question.version == version) {
+        if let Some(DigestRequest { at, .. }) = question.filter(|question| question.version == version) {
             let look = move |state: &M, applied: EntryId| {
                 if applied.index == at
                     && let Some(digester) = state.prepare_digest(version)
@@ -109,7 +109,7 @@ impl Proof {
     }
 
     /// `is_trusted` means that a majority without an alarm has this digest.
-    pub(super) async fn record(&self, question: Question, fingerprint: Fingerprint, is_trusted: bool) {
+    pub(super) async fn record(&self, question: DigestRequest, fingerprint: Fingerprint, is_trusted: bool) {
         self.checked().await;
         if (is_trusted || self.has_passed()) && question.at >= self.covers() {
             self.replace(Agreed { node: self.node, question, fingerprint, replay_differs: false }).await;

@@ -26,7 +26,7 @@ use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The longest time limit, so that each deadline is a valid instant.
-const NO_LIMIT: Duration = Duration::from_hours(24 * 365);
+const MAX_TIMEOUT: Duration = Duration::from_hours(24 * 365);
 
 pub(super) struct Proposer<M: StateMachine> {
     pub(super) node: NodeHandle<M>,
@@ -39,7 +39,7 @@ pub(super) struct Proposer<M: StateMachine> {
 
 /// An attempt that may have been appended.
 #[derive(Clone, Copy)]
-struct Doubt {
+struct InDoubtAttempt {
     term: Term,
     /// The entry of the attempt is after this index.
     after: LogIndex,
@@ -48,7 +48,7 @@ struct Doubt {
     resend_at: Instant,
 }
 
-impl Doubt {
+impl InDoubtAttempt {
     fn new(term: Term, after: LogIndex) -> Self {
         let now = Instant::now();
         Self { term, after, since: now, resend_at: now }
@@ -66,7 +66,7 @@ impl Doubt {
 }
 
 /// The result of one attempt.
-enum Attempted<R> {
+enum AttemptOutcome<R> {
     Applied(Applied<R>),
     Committed(EntryId),
     Refused(ProposeError),
@@ -77,7 +77,7 @@ enum Attempted<R> {
 
 impl<M: StateMachine> Proposer<M> {
     pub(super) fn deadline(&self) -> Instant {
-        Instant::now() + self.timeout.min(NO_LIMIT)
+        Instant::now() + self.timeout.min(MAX_TIMEOUT)
     }
 
     /// Proposes a command of an application, and retries it even after a lost answer.
@@ -108,7 +108,7 @@ impl<M: StateMachine> Proposer<M> {
             return Err(ProposeError::TooLarge { found: command.len(), limit: self.max_entry_bytes });
         }
         let (_hold, observed) = (self.replies.hold(), self.node.observe());
-        let (mut doubt, mut refusal) = (None::<Doubt>, ProposeError::NotLeader { leader: None });
+        let (mut doubt, mut refusal) = (None::<InDoubtAttempt>, ProposeError::NotLeader { leader: None });
         loop {
             if let Some(id) = tag.and_then(Tag::entry) {
                 return self.reply(id, deadline).await;
@@ -134,39 +134,41 @@ impl<M: StateMachine> Proposer<M> {
                     continue;
                 }
             } else if let Some(leader) = leader
-                && doubt.is_none_or(Doubt::may_resend)
+                && doubt.is_none_or(InDoubtAttempt::may_resend)
             {
                 let after = self.tags.last_seen();
                 let attempted = match leader == self.forwarder.id {
                     true => timeout_at(deadline, self.submit(command.clone(), term))
                         .await
-                        .unwrap_or(Attempted::Unknown),
+                        .unwrap_or(AttemptOutcome::Unknown),
                     false => self.forward(command.clone(), tag, term, deadline).await,
                 };
                 match attempted {
-                    Attempted::Applied(applied) => return Ok(applied),
-                    Attempted::Committed(id) => return self.reply(id, deadline).await,
-                    Attempted::Refused(error) => refusal = error,
-                    Attempted::OldLeader => {
+                    AttemptOutcome::Applied(applied) => return Ok(applied),
+                    AttemptOutcome::Committed(id) => return self.reply(id, deadline).await,
+                    AttemptOutcome::Refused(error) => refusal = error,
+                    AttemptOutcome::OldLeader => {
                         return Err(doubt.map_or(ProposeError::NotLeader { leader: Some(leader) }, |_| {
                             ProposeError::Unknown
                         }));
                     }
-                    Attempted::Unknown if tag.is_none() => return Err(ProposeError::Unknown),
-                    Attempted::Unknown => doubt.get_or_insert(Doubt::new(term, after)).back_off(),
+                    AttemptOutcome::Unknown if tag.is_none() => return Err(ProposeError::Unknown),
+                    AttemptOutcome::Unknown => {
+                        doubt.get_or_insert(InDoubtAttempt::new(term, after)).back_off()
+                    }
                 }
             }
             self.pause().await;
         }
     }
 
-    async fn submit(&self, command: Bytes, term: Term) -> Attempted<M::Reply> {
+    async fn submit(&self, command: Bytes, term: Term) -> AttemptOutcome<M::Reply> {
         let (done, outcome) = oneshot::channel();
         self.node.submit_in_term(term, command.into(), move |result| drop(done.send(result))).await;
         match outcome.await {
-            Ok(Ok(applied)) => Attempted::Applied(applied),
-            Ok(Err(ProposeError::Unknown)) | Err(_) => Attempted::Unknown,
-            Ok(Err(error)) => Attempted::Refused(error),
+            Ok(Ok(applied)) => AttemptOutcome::Applied(applied),
+            Ok(Err(ProposeError::Unknown)) | Err(_) => AttemptOutcome::Unknown,
+            Ok(Err(error)) => AttemptOutcome::Refused(error),
         }
     }
 
@@ -176,7 +178,7 @@ impl<M: StateMachine> Proposer<M> {
         tag: Option<&Tag<'_>>,
         term: Term,
         deadline: Instant,
-    ) -> Attempted<M::Reply> {
+    ) -> AttemptOutcome<M::Reply> {
         let request = Request::Propose(tag.map(|tag| tag.attempt(term))).encode(command);
         let mut observed = self.node.observe();
         let forwarded = tokio::select! {
@@ -186,11 +188,11 @@ impl<M: StateMachine> Proposer<M> {
             _ = observed.wait_for(|seen| seen.term != term), if tag.is_some() => Forwarded::Unknown,
         };
         match forwarded {
-            Forwarded::Done(_, Some(id)) => Attempted::Committed(id),
-            Forwarded::Done(_, None) | Forwarded::Unknown => Attempted::Unknown,
-            Forwarded::OldLeader => Attempted::OldLeader,
+            Forwarded::Done(_, Some(id)) => AttemptOutcome::Committed(id),
+            Forwarded::Done(_, None) | Forwarded::Unknown => AttemptOutcome::Unknown,
+            Forwarded::OldLeader => AttemptOutcome::OldLeader,
             Forwarded::Leads | Forwarded::NotApplied => {
-                Attempted::Refused(ProposeError::NotLeader { leader: observed.borrow().leader })
+                AttemptOutcome::Refused(ProposeError::NotLeader { leader: observed.borrow().leader })
             }
         }
     }
@@ -275,7 +277,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_command_in_doubt_is_resent_at_once_and_then_ever_more_rarely() {
-        let mut doubt = Doubt::new(Term(1), LogIndex::ZERO);
+        let mut doubt = InDoubtAttempt::new(Term(1), LogIndex::ZERO);
         doubt.back_off();
         let mut resent = Vec::new();
         for pauses in 1..100 {

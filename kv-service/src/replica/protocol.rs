@@ -20,14 +20,14 @@ pub(super) enum Request {
     Propose(Option<Attempt>),
     /// The head of a final answer is empty, or the text of a refusal.
     ChangeMembers(Change),
-    /// The head of the answer is a [`Program`]. A replica that is no member yet answers it too.
+    /// The head of the answer is a [`SupportedVersions`]. A replica that is no member yet answers it too.
     Version,
     /// The head of the answer is empty, or a `comparison::Answer`.
-    Digest(Question),
+    Digest(DigestRequest),
     /// The result of a comparison of the digests.
     Compared(Option<Difference>),
     /// A majority has given this answer to this question. Earlier releases ask to repeat this request and all later ones.
-    Agreed(Question, Fingerprint),
+    Agreed(DigestRequest, Fingerprint),
     /// The tails of the request and of the answer are `schemas::ByVersion`. A replica that is no member yet answers it too.
     Shapes(NodeId),
     /// The head of the answer is empty, or the leader's reason why the cluster is stuck.
@@ -82,7 +82,7 @@ pub(super) struct NewMember {
 
 /// What a replica answers when it is asked for its version. The order of the fields is part of the protocol.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Program {
+pub(super) struct SupportedVersions {
     /// The version of its application.
     pub(super) newest: u32,
     /// The version to which the cluster may rise.
@@ -123,7 +123,7 @@ impl fmt::Display for Difference {
 
 /// The order of the fields is part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Question {
+pub(super) struct DigestRequest {
     pub(super) at: LogIndex,
     pub(super) version: u32,
 }

@@ -21,7 +21,7 @@ use crate::node::data_dir::{
 };
 use crate::node::network::{anonymous, is_idle_proxy, is_unanswered};
 
-const TWIN_CHECK: Duration = Duration::from_secs(2);
+const SPLIT_BRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Why a replica is not recovered.
 #[derive(Debug, thiserror::Error)]
@@ -169,7 +169,7 @@ pub(super) async fn running(
 }
 
 /// Looks for a listed replica that was recovered from the same cluster as this one, and serves as another cluster.
-pub(super) async fn watch_for_twins(connector: Arc<dyn Connector>, local: Local, health: Arc<Health>) {
+pub(super) async fn watch_for_split_brain(connector: Arc<dyn Connector>, local: Local, health: Arc<Health>) {
     let own = Introduction::of(&local);
     let is_ancestor = |statement: &Statement| {
         matches!(statement, Statement::Ancestor(_)) && own.statements.contains(statement)
@@ -188,6 +188,6 @@ pub(super) async fn watch_for_twins(connector: Arc<dyn Connector>, local: Local,
             }
         }
         *lock(&health.twin) = found;
-        sleep(TWIN_CHECK).await;
+        sleep(SPLIT_BRAIN_CHECK_INTERVAL).await;
     }
 }

@@ -14,7 +14,7 @@ use super::changes::Changer;
 use super::comparison::Comparison;
 use super::health::Health;
 use super::old_entries::OldEntries;
-use super::protocol::{Change, Program, Request};
+use super::protocol::{Change, Request, SupportedVersions};
 use super::schemas::Schemas;
 use super::tags::Admissions;
 use super::versions::Versions;
@@ -37,7 +37,7 @@ impl<M: StateMachine> Requests<M> {
     pub(super) fn new(
         node: &NodeHandle<M>,
         forwarder: &Forwarder,
-        program: Program,
+        program: SupportedVersions,
         comparison: Comparison<M>,
         schemas: Arc<Schemas>,
         old_entries: Arc<OldEntries>,

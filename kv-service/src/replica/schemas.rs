@@ -30,7 +30,7 @@ use crate::node::data_dir::{SideFiles, SmallFile};
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The pause before the next question to a member that has not answered.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const CONVERT: &str = "raise `VERSION`, and convert the earlier types in `old_version`";
 
@@ -66,7 +66,7 @@ pub(super) fn record_in(files: &SideFiles, own: ByVersion) {
 }
 
 /// A member whose shapes of one version are not those of this program.
-struct Other {
+struct DifferingMember {
     id: NodeId,
     name: String,
     version: u32,
@@ -79,7 +79,7 @@ struct State {
     recorded: Recorded,
     /// The shapes of this program for each version that was needed.
     traced: BTreeMap<u32, Option<Arc<Shapes>>>,
-    others: Vec<Other>,
+    others: Vec<DifferingMember>,
     /// The version of the cluster.
     current: u32,
     /// Whether so many members misread this program's data that the remaining ones are no majority.
@@ -257,7 +257,7 @@ impl Schemas {
                 if let Some(own) = self.own(state, version).filter(|own| **own != shapes) {
                     let name = members.member(id).map(|member| member.name.clone()).unwrap_or_default();
                     let misread = own.changes(&shapes).misread();
-                    state.others.push(Other { id, name, version, shapes, misread });
+                    state.others.push(DifferingMember { id, name, version, shapes, misread });
                 }
             }
         }
@@ -291,7 +291,7 @@ impl Schemas {
             let record = async {
                 let mut observed = node.observe();
                 while node.read_index().await.is_err() {
-                    timeout(RETRY, observed.changed()).await.unwrap_or(Ok(())).ok()?;
+                    timeout(RETRY_DELAY, observed.changed()).await.unwrap_or(Ok(())).ok()?;
                 }
                 // Without a record, the start could not check the program, so only the other members contradict it.
                 self.exchanged().await;
@@ -325,7 +325,7 @@ impl Schemas {
             }
             self.judge(forwarder);
             self.is_exchanged.send_replace(true);
-            let pause = if is_complete { Duration::from_hours(1) } else { RETRY };
+            let pause = if is_complete { Duration::from_hours(1) } else { RETRY_DELAY };
             if let Ok(Err(_stopped)) = timeout(pause, observed.changed()).await {
                 break;
             }
@@ -377,7 +377,7 @@ impl Schemas {
     fn report(&self, id: NodeId) {
         let state = &mut *lock(&self.state);
         let other = state.others.iter().find(|other| other.id == id && other.misread.is_none());
-        if let Some(Other { name, .. }) = other.filter(|_| state.reported.insert(id)) {
+        if let Some(DifferingMember { name, .. }) = other.filter(|_| state.reported.insert(id)) {
             tracing::warn!(
                 "a command is refused, because the program of {name} lacks it: upgrade or remove that member"
             );
@@ -400,7 +400,7 @@ impl Schemas {
 }
 
 fn conflict(state: &State, version: u32) -> Option<String> {
-    let Other { name, misread, .. } =
+    let DifferingMember { name, misread, .. } =
         state.others.iter().find(|other| other.version == version && other.misread.is_some())?;
     Some(format!(
         "the program of {name} has other types for version {version} than this one, so they misread each other's data \

@@ -13,11 +13,11 @@ use tokio::sync::{broadcast, oneshot, watch};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 
 use super::comparison::Comparison;
-use super::ending::{self, Ending};
+use super::ending::{self, ExitWatcher};
 use super::old_entries::OldEntries;
-use super::proof::{Proof, Replay};
+use super::proof::{Replay, ReplayCheck};
 use super::proposals::Proposer;
-use super::protocol::Program;
+use super::protocol::SupportedVersions;
 use super::replies::Replies;
 use super::requests::Requests;
 use super::schemas::{Reflection, Schemas};
@@ -40,7 +40,7 @@ pub(super) async fn start<M: StateMachine>(
     attach: Attach<M>,
 ) -> Result<Replica<M>, StartError> {
     let newest = state_machine.application_version();
-    let program = Program { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
+    let program = SupportedVersions { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
     let reflection = Reflection::of(&state_machine, extra.check_types);
     let prepared = prepare(options, &extra, listener, program, reflection).await;
     // Loading a snapshot blocks, and so can closing a database after an error.
@@ -60,7 +60,7 @@ pub(super) async fn start<M: StateMachine>(
 fn launch<M: StateMachine>(
     Prepared { connected, directory, port, schemas }: Prepared,
     extra: &ExtraOptions,
-    program: Program,
+    program: SupportedVersions,
     mut state_machine: M,
     attach: Attach<M>,
 ) -> Result<Replica<M>, StartError> {
@@ -72,19 +72,19 @@ fn launch<M: StateMachine>(
     let observers = Observers::new(program.newest);
     let mut parts = observers.parts();
     attach(&mut state_machine, &mut parts)?;
-    let proof = Proof::load(directory.side_files(), local.node_id);
-    let replay = proof.prepare(version, &mut parts);
+    let replay_check = ReplayCheck::load(directory.side_files(), local.node_id);
+    let replay = replay_check.prepare(version, &mut parts);
     let Wired { node, task, log_stats, log_reserve, traffic, forwarder, streams } =
         connected.start(&Os, state_machine, parts)?;
 
     let Observers { replies, tags, old_entries, applied } = observers;
-    let comparison = Comparison::new(node.clone(), forwarder.clone(), extra.compare_interval, proof);
+    let comparison = Comparison::new(node.clone(), forwarder.clone(), extra.compare_interval, replay_check);
     let requests = Arc::new(Requests::new(&node, &forwarder, program, comparison, schemas, old_entries));
     let (note, waiting) = watch::channel(None);
     let (seen, noted, observed) = (Arc::clone(&tags), waiting.clone(), node.observe());
     let ended = move || noted.borrow().clone().filter(|_| observed.borrow().cluster_id.is_some());
     let mut replica = Replica {
-        ending: Ending::watch(task, port, move || seen.last_seen(), ended),
+        exit: ExitWatcher::watch(task, port, move || seen.last_seen(), ended),
         proposer: Proposer { node, forwarder, replies, tags, max_entry_bytes, timeout: extra.timeout },
         versions: Arc::clone(&requests.versions),
         comparison: Arc::clone(&requests.comparison),
@@ -118,7 +118,11 @@ impl<M: StateMachine> Replica<M> {
         self.tasks.spawn(async move { _ = covering.await });
         self.tasks.spawn(Arc::clone(&self.schemas).run(node.clone(), forwarder.clone()));
         let connector = Arc::clone(&self.connector);
-        self.tasks.spawn(recovery::watch_for_twins(connector, self.local.clone(), Arc::clone(&self.health)));
+        self.tasks.spawn(recovery::watch_for_split_brain(
+            connector,
+            self.local.clone(),
+            Arc::clone(&self.health),
+        ));
         let health = Arc::clone(&self.health);
         self.tasks.spawn(health.run(node.clone(), forwarder.clone(), Arc::clone(&self.versions)));
     }
@@ -212,7 +216,7 @@ async fn prepare(
     options: Options,
     extra: &ExtraOptions,
     listener: Option<Box<dyn Listener>>,
-    program: Program,
+    program: SupportedVersions,
     reflection: Option<Reflection>,
 ) -> Result<Prepared, StartError> {
     let Options { dir, name, address, replicas, raft, snapshots } = options;
@@ -246,7 +250,7 @@ async fn prepare(
         schemas.check_directory(opened.newest_snapshot().configuration.as_deref(), members.as_ref());
     checked.await.map_err(|reason| StartError::ChangedTypes { dir, reason })?;
     if has_retyped_text {
-        Proof::discard_if_text_sensitive(&directory.side_files());
+        ReplayCheck::discard_if_text_sensitive(&directory.side_files());
     }
     bootstrap::resume(
         &directory,

@@ -32,7 +32,7 @@ pub(super) fn write(state: &impl Serialize, version: u32, out: &mut dyn Write) -
     if version > 1 {
         out.write_all(&header(version))?;
     }
-    let mut counted = Counted { out, bytes: 0, error: None };
+    let mut counted = CountingWriter { out, bytes: 0, error: None };
     let encoded = postcard::to_io(state, BufWriter::with_capacity(BUFFER_BYTES, &mut counted)).map(drop);
     counted.error.map_or(Ok(()), Err)?;
     encoded.map_err(|error| {
@@ -42,13 +42,13 @@ pub(super) fn write(state: &impl Serialize, version: u32, out: &mut dyn Write) -
 }
 
 /// Keeps the first error, because postcard hides it, and the store must recognise a full disk.
-struct Counted<'a> {
+struct CountingWriter<'a> {
     out: &'a mut dyn Write,
     bytes: u64,
     error: Option<io::Error>,
 }
 
-impl Write for Counted<'_> {
+impl Write for CountingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.out.write_all(bytes).map_err(|error| self.error.get_or_insert(error).kind())?;
         self.bytes += bytes.len() as u64;
@@ -116,7 +116,7 @@ impl<'a> StateReader<'a> {
 
     /// Decodes the state, and reads to the end of the snapshot.
     pub(super) fn decode<T: DeserializeOwned>(&mut self) -> Result<T, String> {
-        let lent = Lent::default();
+        let lent = BorrowArena::default();
         let source = Source { state: self, lent: &lent };
         let value = T::deserialize(&mut postcard::Deserializer::from_flavor(source))
             .map_err(|error| error.to_string())?;
@@ -142,18 +142,18 @@ impl<'a> StateReader<'a> {
 struct Source<'de, 'a> {
     state: &'de mut StateReader<'a>,
     /// The end of the list.
-    lent: &'de Lent,
+    lent: &'de BorrowArena,
 }
 
 /// A list of the bytes that a type has asked to borrow. They must live until the whole state is decoded. `String` and
 /// `Vec` borrow nothing.
 #[derive(Default)]
-struct Lent {
+struct BorrowArena {
     bytes: Box<[u8]>,
     next: OnceCell<Box<Self>>,
 }
 
-impl Drop for Lent {
+impl Drop for BorrowArena {
     /// A recursive drop of a long list would overflow the stack.
     fn drop(&mut self) {
         while let Some(mut next) = self.next.take() {
@@ -173,7 +173,7 @@ impl<'de> Flavor<'de> for Source<'de, '_> {
 
     fn try_take_n(&mut self, count: usize) -> postcard::Result<&'de [u8]> {
         let bytes = self.state.take(count)?.into();
-        self.lent = self.lent.next.get_or_init(|| Box::new(Lent { bytes, next: OnceCell::new() }));
+        self.lent = self.lent.next.get_or_init(|| Box::new(BorrowArena { bytes, next: OnceCell::new() }));
         Ok(&self.lent.bytes)
     }
 

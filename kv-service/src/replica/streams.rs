@@ -124,12 +124,12 @@ pub struct Leaders {
     id: NodeId,
     observed: watch::Receiver<Observation>,
     /// The leader of the last result, with its term. `None` before the first result.
-    told: Option<Option<(Term, NodeId)>>,
+    reported: Option<Option<(Term, NodeId)>>,
 }
 
 impl Leaders {
     pub(super) const fn new(id: NodeId, observed: watch::Receiver<Observation>) -> Self {
-        Self { id, observed, told: None }
+        Self { id, observed, reported: None }
     }
 
     /// Returns the current leader at the first call, and then waits for each change. Returns `None` when the
@@ -138,8 +138,8 @@ impl Leaders {
         // The last observation of a stopped replica can still name it as the leader.
         self.observed.has_changed().ok()?;
         let key = |seen: &Observation| leader(seen).map(|leader| (seen.term, leader.id));
-        let seen = self.observed.wait_for(|seen| self.told != Some(key(seen))).await.ok()?;
-        self.told = Some(key(&seen));
+        let seen = self.observed.wait_for(|seen| self.reported != Some(key(seen))).await.ok()?;
+        self.reported = Some(key(&seen));
         let leader = leader(&seen).cloned();
         Some(Leadership {
             term: seen.term,

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::comparison::Comparison;
 use super::lock;
 use super::proposals::Proposer;
-use super::protocol::{Difference, Program, Request};
+use super::protocol::{Difference, Request, SupportedVersions};
 use super::schemas::Schemas;
 use crate::node::calls::forward::Forwarder;
 use crate::node::reconfiguration::change_members;
@@ -42,7 +42,7 @@ const RAISE_INTERVAL: Duration = Duration::from_millis(500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The time after which a silent member is reported as the obstacle of a rise. A restart is usually shorter.
-const SILENCE: Duration = Duration::from_secs(10);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 
 /// How long a refused command is reported. A held version that no command needs is no problem.
 const REFUSAL_REPORT: Duration = Duration::from_secs(10);
@@ -73,7 +73,7 @@ pub(super) fn committed(seen: &Observation) -> Option<&Configuration> {
     seen.configuration.as_deref().filter(|_| seen.configuration_committed)
 }
 
-impl Program {
+impl SupportedVersions {
     /// An earlier release of this crate answers without a head.
     pub(super) fn answered(head: &[u8]) -> Self {
         postcard::from_bytes(head).unwrap_or(Self { newest: 1, allowed: 1 })
@@ -131,7 +131,7 @@ fn differing(difference: &Difference) -> String {
 
 /// Raises the version, and tells the commands of a replica which version they get.
 pub(super) struct Versions<M: StateMachine> {
-    pub(super) program: Program,
+    pub(super) program: SupportedVersions,
     node: NodeHandle<M>,
     forwarder: Forwarder,
     comparison: Arc<Comparison<M>>,
@@ -147,7 +147,7 @@ pub(super) struct Versions<M: StateMachine> {
 
 impl<M: StateMachine> Versions<M> {
     pub(super) fn new(
-        program: Program,
+        program: SupportedVersions,
         node: NodeHandle<M>,
         forwarder: Forwarder,
         comparison: Arc<Comparison<M>>,
@@ -172,7 +172,7 @@ impl<M: StateMachine> Versions<M> {
     async fn allowed_here(&self) -> u32 {
         let checked = async {
             self.node.read_index().await.ok()?;
-            self.comparison.proof.checked().await;
+            self.comparison.replay_check.checked().await;
             self.schemas.exchanged().await;
             Some(())
         };
@@ -182,10 +182,10 @@ impl<M: StateMachine> Versions<M> {
     }
 
     /// The answer of this replica. A leader that has found different states tells callers not to wait for the rise.
-    pub(super) async fn stated(&self) -> Program {
+    pub(super) async fn stated(&self) -> SupportedVersions {
         let term = self.forwarder.observed.borrow().term;
         let is_held = matches!(&*lock(&self.obstacle), Some((at, _, Obstacle::Different(_))) if *at == term);
-        Program { allowed: if is_held { 1 } else { self.allowed_here().await }, ..self.program }
+        SupportedVersions { allowed: if is_held { 1 } else { self.allowed_here().await }, ..self.program }
     }
 
     /// `own` is the version that this replica allows.
@@ -202,8 +202,10 @@ impl<M: StateMachine> Versions<M> {
                 Request::Version.send(Default::default(), self.forwarder.clone(), member.id, ANSWER_TIMEOUT);
             match answer.await {
                 Some(answer) => {
-                    poll.allowed =
-                        poll.allowed.min(Program::answered(&answer.message.head).allowed).max(current);
+                    poll.allowed = poll
+                        .allowed
+                        .min(SupportedVersions::answered(&answer.message.head).allowed)
+                        .max(current);
                 }
                 None => poll.silent.push(member.name.clone()),
             }
@@ -289,10 +291,11 @@ impl<M: StateMachine> Versions<M> {
     pub(super) fn obstacle(&self) -> Option<String> {
         let term = self.forwarder.observed.borrow().term;
         match lock(&self.obstacle).as_ref().filter(|(at, ..)| *at == term)? {
-            (_, version, Obstacle::Silent { members, since }) => (since.elapsed() >= SILENCE).then(|| {
-                let members = members.join(", ");
-                format!("version {version} waits for an answer of {members}: start or remove that member")
-            }),
+            (_, version, Obstacle::Silent { members, since }) => (since.elapsed() >= UNRESPONSIVE_AFTER)
+                .then(|| {
+                    let members = members.join(", ");
+                    format!("version {version} waits for an answer of {members}: start or remove that member")
+                }),
             (_, version, Obstacle::Different(reason)) => {
                 Some(format!("the version does not rise to {version}, because {reason}"))
             }
@@ -392,7 +395,7 @@ mod tests {
             let member = Member { id, role, newest_version, name, peer_address, client_address };
             Configuration::new(newest_version, vec![member]).unwrap()
         };
-        let program = Program { newest: 2, allowed: 1 };
+        let program = SupportedVersions { newest: 2, allowed: 1 };
         assert_eq!([3, 4].map(|version| program.version_in(&alone(version))), [1, 2]);
     }
 }

@@ -50,12 +50,12 @@ impl SnapshotView for State {
     }
 }
 
-struct Summing<W> {
+struct Checksummed<W> {
     out: W,
     sum: crc32fast::Hasher,
 }
 
-impl<W: Write> Write for Summing<W> {
+impl<W: Write> Write for Checksummed<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.out.write(bytes)?;
         self.sum.update(&bytes[..count]);
@@ -80,7 +80,7 @@ fn write_checked(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::R
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
     let head = postcard::to_stdvec(head).map_err(io::Error::other)?;
     let length = u32::try_from(head.len()).map_err(io::Error::other)?;
-    let mut out = Summing { out: BufWriter::new(&file), sum: crc32fast::Hasher::new() };
+    let mut out = Checksummed { out: BufWriter::new(&file), sum: crc32fast::Hasher::new() };
     out.write_all(&[MAGIC, &FORMAT.to_le_bytes()[..], &length.to_le_bytes(), &head].concat())?;
     let check = view.write_unchecked(&mut out)?;
     // The check decodes the state, which needs the memory of this copy.
@@ -110,7 +110,7 @@ pub(super) fn read(path: &Path) -> io::Result<(Head, State)> {
     }
     let head_bytes = u32::from_le_bytes(take(&mut file)?);
     file.rewind()?;
-    let mut summed = Summing { out: io::sink(), sum: crc32fast::Hasher::new() };
+    let mut summed = Checksummed { out: io::sink(), sum: crc32fast::Hasher::new() };
     io::copy(&mut BufReader::new((&file).take(covered)), &mut summed)?;
     let offset = START_BYTES + u64::from(head_bytes);
     if summed.sum.finalize() != u32::from_le_bytes(take(&mut file)?) || offset > covered {

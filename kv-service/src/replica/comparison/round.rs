@@ -9,7 +9,7 @@ use raft_core::types::{LogIndex, NodeId};
 use serde::{Serialize, Serializer};
 
 use crate::replica::fingerprint::Fingerprint;
-use crate::replica::protocol::{Difference, Question};
+use crate::replica::protocol::{Difference, DigestRequest};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(in crate::replica) struct Answer {
@@ -45,7 +45,7 @@ impl Answer {
 }
 
 pub(in crate::replica) struct Round {
-    pub(super) question: Question,
+    pub(super) question: DigestRequest,
     pub(super) members: Arc<Configuration>,
     pub(super) answers: BTreeMap<NodeId, Answer>,
 }

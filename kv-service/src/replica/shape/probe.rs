@@ -20,14 +20,14 @@ const SAMPLES: [(&str, &[u8]); 4] =
     [("1", &[]), ("1", &[1; 16]), ("2000-01-01", &[1; 32]), ("http://localhost/", &[])];
 
 /// These limits end the samples of a recursive enum, and of a large array.
-const DEEPEST_SAMPLE: u32 = 24;
+const MAX_SAMPLE_DEPTH: u32 = 24;
 const MAX_SAMPLES: u32 = 500;
 
 /// The name of a visitor's type. It identifies the types that can contain themselves.
 pub(super) type Identity = &'static str;
 
 /// What a type expects.
-pub(super) enum Found {
+pub(super) enum Expected {
     Leaf(Kind),
     Bool,
     Bytes,
@@ -44,7 +44,7 @@ pub(super) enum Found {
 
 /// Each step of `path` is the position of a field, an element or a variant. In a map, 0 is the key and 1 the value.
 /// With a `name`, the probe passes it to the struct or enum at the end of the path.
-pub(super) fn look<T: DeserializeOwned>(path: &[usize], name: Option<&str>) -> Found {
+pub(super) fn look<T: DeserializeOwned>(path: &[usize], name: Option<&str>) -> Expected {
     let once = |number| {
         let attempt = Attempt { number, name, samples: Cell::new(0), found: Cell::new(None) };
         let probe = Probe { goal: Goal::Path(path), attempt: &attempt };
@@ -52,7 +52,7 @@ pub(super) fn look<T: DeserializeOwned>(path: &[usize], name: Option<&str>) -> F
         panics::contain(|| drop(T::deserialize(probe)));
         attempt.found.into_inner()
     };
-    (0..SAMPLES.len()).find_map(once).unwrap_or(Found::Leaf(Kind::Unknown))
+    (0..SAMPLES.len()).find_map(once).unwrap_or(Expected::Leaf(Kind::Unknown))
 }
 
 struct Attempt<'a> {
@@ -60,7 +60,7 @@ struct Attempt<'a> {
     name: Option<&'a str>,
     samples: Cell<u32>,
     /// The error cannot carry the result, because a type can replace it.
-    found: Cell<Option<Found>>,
+    found: Cell<Option<Expected>>,
 }
 
 #[derive(Clone, Copy)]
@@ -92,23 +92,23 @@ fn stop() -> Error {
 }
 
 impl<'a> Probe<'a> {
-    fn report(self, found: Found) -> Error {
+    fn report(self, found: Expected) -> Error {
         let first = self.attempt.found.take();
         self.attempt.found.set(first.or(Some(found)));
         stop()
     }
 
     /// Returns `Ok` if the probe needs a sample of this value.
-    fn leaf(self, found: Found) -> Result<(), Error> {
+    fn leaf(self, found: Expected) -> Result<(), Error> {
         self.enter(found)?.map_or(Ok(()), |_| Err(stop()))
     }
 
     /// Returns the next step and its probe, or `None` if the probe needs a sample of this value.
-    fn enter(self, found: Found) -> Result<Option<(usize, Self)>, Error> {
+    fn enter(self, found: Expected) -> Result<Option<(usize, Self)>, Error> {
         match self.goal {
             Goal::Path([]) => Err(self.report(found)),
             Goal::Path([step, rest @ ..]) => Ok(Some((*step, Self { goal: Goal::Path(rest), ..self }))),
-            Goal::Sample { depth: DEEPEST_SAMPLE.., .. } => Err(stop()),
+            Goal::Sample { depth: MAX_SAMPLE_DEPTH.., .. } => Err(stop()),
             Goal::Sample { .. } => Ok(None),
         }
     }
@@ -133,7 +133,7 @@ impl<'a> Probe<'a> {
     }
 
     /// A type that converts a text after it has decoded it gets no sample, because such a conversion often panics.
-    fn text<'de, V: Visitor<'de>>(self, found: Found) -> Result<(&'static str, &'static [u8]), Error> {
+    fn text<'de, V: Visitor<'de>>(self, found: Expected) -> Result<(&'static str, &'static [u8]), Error> {
         self.leaf(found)?;
         match self.goal {
             Goal::Sample { of, .. } if of == type_name::<V::Value>() || is_standard(of) => {
@@ -158,7 +158,7 @@ impl<'a> Probe<'a> {
 macro_rules! numbers {
     ($($method:ident $visit:ident $sample:literal $kind:expr;)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            self.leaf(Found::Leaf($kind))?;
+            self.leaf(Expected::Leaf($kind))?;
             visitor.$visit($sample)
         }
     )*};
@@ -187,17 +187,17 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.leaf(Found::Bool)?;
+        self.leaf(Expected::Bool)?;
         visitor.visit_bool(false)
     }
 
     fn deserialize_char<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.leaf(Found::Leaf(Kind::Text))?;
+        self.leaf(Expected::Leaf(Kind::Text))?;
         visitor.visit_char('1')
     }
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_borrowed_str(self.text::<V>(Found::Leaf(Kind::Text))?.0)
+        visitor.visit_borrowed_str(self.text::<V>(Expected::Leaf(Kind::Text))?.0)
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -205,7 +205,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_borrowed_bytes(self.text::<V>(Found::Bytes)?.1)
+        visitor.visit_borrowed_bytes(self.text::<V>(Expected::Bytes)?.1)
     }
 
     fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -213,7 +213,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        self.leaf(Found::Tuple(0))?;
+        self.leaf(Expected::Tuple(0))?;
         visitor.visit_unit()
     }
 
@@ -232,21 +232,21 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        match self.enter(Found::Option(type_name::<V>()))? {
+        match self.enter(Expected::Option(type_name::<V>()))? {
             Some((_, inner)) => visitor.visit_some(inner),
             None => visitor.visit_none(),
         }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let step = self.enter(Found::Sequence(type_name::<V>()))?;
+        let step = self.enter(Expected::Sequence(type_name::<V>()))?;
         visitor.visit_seq(self.elements(0, step.map(|(_, inner)| inner)))
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
         let is_array = type_name::<V::Value>().starts_with('[');
         visitor.visit_seq(
-            match self.enter(if is_array { Found::Array(length) } else { Found::Tuple(length) })? {
+            match self.enter(if is_array { Expected::Array(length) } else { Expected::Tuple(length) })? {
                 Some((position, inner)) => self.elements(position, Some(inner)),
                 None => self.elements(length, None),
             },
@@ -263,7 +263,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_map(match self.enter(Found::Map(type_name::<V>()))? {
+        visitor.visit_map(match self.enter(Expected::Map(type_name::<V>()))? {
             Some((position, inner)) => self.elements(position, Some(inner)),
             None => self.elements(0, None),
         })
@@ -278,7 +278,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         if let Some(naming) = self.naming() {
             return visitor.visit_map(naming);
         }
-        match self.enter(Found::Struct(names))? {
+        match self.enter(Expected::Struct(names))? {
             // A derived visitor accepts one field alone. A hand-written one may accept only all fields in their order.
             Some((position, inner)) if self.attempt.number == 0 => {
                 visitor.visit_map(Chosen { key: Some(Key::Position(position)), inner })
@@ -297,7 +297,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         if let Some(naming) = self.naming() {
             return visitor.visit_enum(naming);
         }
-        let step = self.enter(Found::Enum(type_name::<V>(), names))?;
+        let step = self.enter(Expected::Enum(type_name::<V>(), names))?;
         let (position, inner) = step.unwrap_or((self.attempt.number % names.len().max(1), self));
         visitor.visit_enum(Chosen { key: Some(Key::Position(position)), inner })
     }
@@ -383,7 +383,7 @@ impl Chosen<'_> {
             Key::Name(name) if type_name::<S::Value>().contains("__Field") => {
                 let member = std::mem::discriminant(&seed.deserialize(StrDeserializer::<Error>::new(name))?);
                 let number = BuildHasherDefault::<DefaultHasher>::default().hash_one(member);
-                Err(self.inner.report(Found::Member(number)))
+                Err(self.inner.report(Expected::Member(number)))
             }
             Key::Name(_) => Err(stop()),
         }
@@ -415,7 +415,7 @@ impl<'de> VariantAccess<'de> for Probe<'_> {
     type Error = Error;
 
     fn unit_variant(self) -> Result<(), Error> {
-        self.leaf(Found::Tuple(0))
+        self.leaf(Expected::Tuple(0))
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {

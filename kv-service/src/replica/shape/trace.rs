@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::probe::{Found, Identity};
+use super::probe::{Expected, Identity};
 use super::{ALIAS, BYTE, Field, Kind, Shape, Variant, joined};
 
 /// An array with more values is unknown, so that shapes stay small.
@@ -12,7 +12,7 @@ const MAX_ARRAY: usize = 256;
 const MAX_PATH: usize = 64;
 const MAX_PROBES: usize = 50_000;
 
-type Look = fn(&[usize], Option<&str>) -> Found;
+type Look = fn(&[usize], Option<&str>) -> Expected;
 
 pub(super) fn shape_of(probe: Look) -> Shape {
     let mut tracer = Tracer { probe, probes: 0, records: Vec::new(), known: BTreeMap::new() };
@@ -33,10 +33,10 @@ fn step(path: &[usize], position: usize) -> Vec<usize> {
 }
 
 impl Tracer {
-    fn look(&mut self, path: &[usize], name: Option<&str>) -> Found {
+    fn look(&mut self, path: &[usize], name: Option<&str>) -> Expected {
         self.probes += 1;
         if path.len() > MAX_PATH || self.probes > MAX_PROBES {
-            return Found::Leaf(Kind::Unknown);
+            return Expected::Leaf(Kind::Unknown);
         }
         (self.probe)(path, name)
     }
@@ -53,19 +53,19 @@ impl Tracer {
     /// Appends the fields of the value at `path` to a record.
     fn append(&mut self, record: usize, path: &[usize], name: &str) {
         let kind = match self.look(path, None) {
-            Found::Tuple(length) => {
+            Expected::Tuple(length) => {
                 for position in 0..length {
                     self.append(record, &step(path, position), &joined(name, &position.to_string()));
                 }
                 return;
             }
-            Found::Struct(names) => {
+            Expected::Struct(names) => {
                 for (position, field) in self.real_names(path, names).into_iter().enumerate() {
                     self.append(record, &step(path, position), &joined(name, &field));
                 }
                 return;
             }
-            Found::Array(length) => {
+            Expected::Array(length) => {
                 let start = self.records[record].len();
                 if length > 0 {
                     self.fill(record, &step(path, 0));
@@ -95,7 +95,7 @@ impl Tracer {
         let mut previous = None;
         for name in names {
             let member =
-                if let Found::Member(number) = self.look(path, Some(name)) { Some(number) } else { None };
+                if let Expected::Member(number) = self.look(path, Some(name)) { Some(number) } else { None };
             match real.last_mut() {
                 Some(last) if member.is_some() && member == previous => last.extend([ALIAS, name]),
                 _ => real.push((*name).to_owned()),
@@ -105,16 +105,16 @@ impl Tracer {
         real
     }
 
-    fn kind(&mut self, found: Found, path: &[usize]) -> Kind {
+    fn kind(&mut self, found: Expected, path: &[usize]) -> Kind {
         match found {
-            Found::Leaf(kind) => kind,
-            Found::Bool => Kind::Choice(self.variants(&["false", "true"])),
-            Found::Bytes => {
+            Expected::Leaf(kind) => kind,
+            Expected::Bool => Kind::Choice(self.variants(&["false", "true"])),
+            Expected::Bytes => {
                 let record = self.reserve();
                 self.records[record].push(Field { path: String::new(), kind: BYTE });
                 Kind::Sequence(record)
             }
-            Found::Option(id) | Found::Sequence(id) | Found::Map(id) | Found::Enum(id, _) => {
+            Expected::Option(id) | Expected::Sequence(id) | Expected::Map(id) | Expected::Enum(id, _) => {
                 match self.known.get(id) {
                     // One visitor of a trait object stands for many types.
                     _ if id.contains("dyn ") => Kind::Unknown,
@@ -122,15 +122,17 @@ impl Tracer {
                     None => self.container(id, &found, path),
                 }
             }
-            Found::Tuple(_) | Found::Array(_) | Found::Struct(_) | Found::Member(_) => Kind::Unknown,
+            Expected::Tuple(_) | Expected::Array(_) | Expected::Struct(_) | Expected::Member(_) => {
+                Kind::Unknown
+            }
         }
     }
 
     /// The kind is known before its records are traced, because they can contain it.
-    fn container(&mut self, id: Identity, found: &Found, path: &[usize]) -> Kind {
+    fn container(&mut self, id: Identity, found: &Expected, path: &[usize]) -> Kind {
         let kind = match found {
-            Found::Option(_) => Kind::Choice(self.variants(&["None", "Some"])),
-            Found::Enum(_, names) => {
+            Expected::Option(_) => Kind::Choice(self.variants(&["None", "Some"])),
+            Expected::Enum(_, names) => {
                 let names = self.real_names(path, names);
                 Kind::Choice(self.variants(&names))
             }
@@ -138,8 +140,8 @@ impl Tracer {
         };
         self.known.insert(id, kind.clone());
         match (found, &kind) {
-            (Found::Option(_), Kind::Choice(variants)) => self.fill(variants[1].record, &step(path, 0)),
-            (Found::Map(_), Kind::Sequence(record)) => {
+            (Expected::Option(_), Kind::Choice(variants)) => self.fill(variants[1].record, &step(path, 0)),
+            (Expected::Map(_), Kind::Sequence(record)) => {
                 self.append(*record, &step(path, 0), "key");
                 self.append(*record, &step(path, 1), "value");
             }
