@@ -128,7 +128,7 @@ pub(crate) const MAX_UNCHARGED_TXN_PARTS: usize = 8;
 pub(crate) const MAX_UNCHARGED_REQUEST_BYTES: usize = 1 << 10;
 
 /// Shorter answers are not counted, because the memory of their call includes them.
-pub(crate) const MIN_CHARGED_ANSWER_BYTES: usize = 1 << 10;
+pub(crate) const MIN_CHARGED_RESPONSE_BYTES: usize = 1 << 10;
 
 // A connection can open a watch even if the budget is used up.
 const _: () = assert!(STREAM_COST_BYTES + WATCH_COST_BYTES < GUARANTEED_CONNECTION_BYTES);
@@ -162,7 +162,7 @@ pub(crate) const MAX_READ_RETRIES_PER_CONNECTION: usize = 8;
 pub(crate) const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// How long a call that holds old versions of keys waits for a client that has stopped reading.
-pub(crate) const UNREAD_ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const UNREAD_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 // `clamp` panics otherwise.
 const _: () = assert!(MIN_RESULT_RESERVATION_BYTES <= MAX_RESULT_RESERVATION_BYTES);
@@ -311,7 +311,7 @@ pub(crate) const MAX_INLINE_COMMAND_BYTES: usize = 4 << 10;
 pub(crate) const MAX_INLINE_TXN_PARTS: usize = 256;
 
 /// The consensus thread converts no answer that is longer than this.
-pub(crate) const MAX_INLINE_ANSWER_BYTES: usize = 256 << 10;
+pub(crate) const MAX_INLINE_RESPONSE_BYTES: usize = 256 << 10;
 
 /// An answer about at most this many keys or leases needs no other thread.
 pub(crate) const MAX_INLINE_LEASE_ITEMS: u64 = 64;

@@ -40,7 +40,7 @@ fn each_row_of_the_table_in_the_manual_has_the_value_of_its_limit() {
         ("time to receive a request", time(REQUEST_ARRIVAL_TIMEOUT)),
         ("time to receive the next 64 KiB of a gRPC message", time(PARTIAL_MESSAGE_TIMEOUT)),
         ("stalled native frame", time(STALL_TIMEOUT)),
-        ("stalled reader of a large etcd API range or backup", time(UNREAD_ANSWER_TIMEOUT)),
+        ("stalled reader of a large etcd API range or backup", time(UNREAD_RESPONSE_TIMEOUT)),
         ("silent HTTP/2 client", time(HTTP2_PING_INTERVAL)),
     ];
     let page = sizing_page();

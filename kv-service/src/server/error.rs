@@ -59,7 +59,7 @@ pub(crate) enum ConnectionError {
 
 impl ConnectionError {
     /// Whether the error is logged as a warning, because it indicates a misconfigured client or a bug.
-    pub(crate) fn is_strange(&self) -> bool {
+    pub(crate) fn needs_warning(&self) -> bool {
         match self {
             // A truncated frame is normal when a client crashes, so it needs no warning.
             Self::Frame(FrameError::Truncated { .. }) => false,

@@ -235,7 +235,7 @@ impl Server {
                 () = client.memory.evicted() => Err(ConnectionError::Evicted),
             };
             match ended {
-                Err(error) if error.is_strange() => {
+                Err(error) if error.needs_warning() => {
                     tracing::warn!(%remote, %error, "client's connection closed")
                 }
                 Err(error) => tracing::debug!(%remote, %error, "client's connection ended"),

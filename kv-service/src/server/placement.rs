@@ -94,7 +94,7 @@ fn poll_here(
         return Poll::Ready(End::Moves);
     }
     LEAVES.set(false);
-    let (began, worked) = (Instant::now(), (*measured > 0).then(processor_time));
+    let (began, worked) = (Instant::now(), (*measured > 0).then(cpu_time));
     let polled = connection.poll(context);
     let took = began.elapsed();
     USED.set(used + took);
@@ -104,14 +104,14 @@ fn poll_here(
     }
     *measured = if took >= MAX_INLINE_POLL_TIME { MAX_MEASURED_POLLS } else { measured.saturating_sub(1) };
     let is_expensive = took >= MAX_INLINE_POLL_TIME
-        && worked.is_some_and(|before| processor_time() >= before + MAX_INLINE_POLL_TIME);
+        && worked.is_some_and(|before| cpu_time() >= before + MAX_INLINE_POLL_TIME);
     match polled {
         Poll::Pending if is_expensive || LEAVES.get() => Poll::Ready(End::Moves),
         polled => polled.map(|()| End::Closed),
     }
 }
 
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
@@ -139,8 +139,8 @@ mod tests {
         consensus.block_on(share_thread(
             Workers::new(runtime.handle().clone(), None),
             Box::pin(async move {
-                let (at_first, began) = (is_home(), processor_time());
-                while processor_time() - began < 2 * MAX_INLINE_POLL_TIME {}
+                let (at_first, began) = (is_home(), cpu_time());
+                while cpu_time() - began < 2 * MAX_INLINE_POLL_TIME {}
                 yield_now().await;
                 let after_work = is_home();
                 while !is_home() {

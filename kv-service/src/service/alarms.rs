@@ -34,7 +34,7 @@ impl Service {
         tokio::select! {
             biased;
             () = retention::run(limits, revisions, deleted_stay, (quota, &self.parts.memory), clock, self.parts.node.clone()) => {}
-            () = self.follow_room() => {}
+            () = self.maintain_no_space_alarm() => {}
         }
     }
 
@@ -112,7 +112,7 @@ impl Service {
         Alarm { kind: AlarmKind::NoSpace, member: self.parts.local.node_id.get(), is_automatic: true }
     }
 
-    async fn follow_room(&self) {
+    async fn maintain_no_space_alarm(&self) {
         let mut was_full = false;
         loop {
             _ = timeout(PAUSE, self.unreported.found.notified()).await;

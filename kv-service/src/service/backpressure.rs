@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::budget::{Account, Share, Use};
-use crate::limits::{MAX_UNREAD_BYTES, MIN_CHARGED_ANSWER_BYTES};
+use crate::limits::{MAX_UNREAD_BYTES, MIN_CHARGED_RESPONSE_BYTES};
 
 /// The unread bytes of one stream. All clones share the same counter. The bytes also count towards the memory budget,
 /// which is the only limit that the streams of a connection share.
@@ -47,7 +47,7 @@ impl Backpressure {
 
     /// Whether the client has read enough, and the budget has memory for an answer of this length.
     pub(crate) fn admits(&self, bytes: usize) -> bool {
-        self.is_ready() && self.0.memory.admits(Use::Answers, bytes)
+        self.is_ready() && self.0.memory.admits(Use::Unread, bytes)
     }
 
     /// Like [`admits`](Self::admits), and keeps the memory from other streams while this one builds its response.
@@ -61,7 +61,7 @@ impl Backpressure {
         while !self.admits(bytes) {
             let fewer = fewer.notified();
             if self.is_ready() {
-                memory.poll_until(|| memory.admits(Use::Answers, bytes).then_some(())).await;
+                memory.poll_until(|| memory.admits(Use::Unread, bytes).then_some(())).await;
             } else {
                 fewer.await;
             }
@@ -71,7 +71,7 @@ impl Backpressure {
     /// Adds the length of `data` to the counter until the returned `Bytes` is dropped. Ignores short answers.
     pub(crate) fn count(&self, data: impl Into<Bytes>) -> Bytes {
         let data = data.into();
-        if data.len() < MIN_CHARGED_ANSWER_BYTES {
+        if data.len() < MIN_CHARGED_RESPONSE_BYTES {
             return data;
         }
         self.add(data.len());
@@ -82,13 +82,13 @@ impl Backpressure {
     /// the counter again, the caller later passes the buffer to [`counted`](Self::counted), or
     /// calls [`remove`](Self::remove).
     pub(crate) fn add(&self, bytes: usize) {
-        self.0.memory.add(Use::Answers, bytes);
+        self.0.memory.add(Use::Unread, bytes);
         self.0.bytes.fetch_add(bytes, Ordering::SeqCst);
     }
 
     /// Decreases the counter by `bytes`.
     pub(crate) fn remove(&self, bytes: usize) {
-        self.0.memory.remove(Use::Answers, bytes);
+        self.0.memory.remove(Use::Unread, bytes);
         let before = self.0.bytes.fetch_sub(bytes, Ordering::SeqCst);
         if (before - bytes..before).contains(&MAX_UNREAD_BYTES) {
             self.0.fewer.notify_waiters();
@@ -142,7 +142,7 @@ mod tests {
         let backpressure = Backpressure::default();
         let first = backpressure.count(vec![0; MAX_UNREAD_BYTES]);
         backpressure.ready(0).await;
-        let second = backpressure.count(vec![0; MIN_CHARGED_ANSWER_BYTES]);
+        let second = backpressure.count(vec![0; MIN_CHARGED_RESPONSE_BYTES]);
         assert!(timeout(Duration::from_millis(1), backpressure.ready(0)).await.is_err());
         let waiting = backpressure.clone();
         let waiting = tokio::spawn(async move { waiting.ready(0).await });

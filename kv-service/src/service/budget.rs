@@ -28,7 +28,7 @@ pub(crate) use windows::WindowGrant;
 
 use crate::limits::{
     BUDGET_RESERVE_BYTES, GUARANTEED_CONNECTION_BYTES, INITIAL_MEMORY_BACKOFF, MAX_ANONYMOUS_REQUEST_BYTES,
-    MAX_MEMORY_BACKOFF, MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES, MIN_CHARGED_ANSWER_BYTES,
+    MAX_MEMORY_BACKOFF, MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES, MIN_CHARGED_RESPONSE_BYTES,
 };
 
 /// What memory is used for.
@@ -49,16 +49,16 @@ pub(crate) enum Use {
     /// An answer that the node is still encoding. Its holder must not wait for the client, because eviction ignores it.
     Encoding,
     /// An answer that the client has not read.
-    Answers,
+    Unread,
     /// A stream, a watch or a waiting lock, which can stay open indefinitely.
     Open,
 }
 
 /// What happens to a call that does not get its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Patience {
-    CanWait,
-    Fails,
+enum OnShortage {
+    Wait,
+    Fail,
 }
 
 /// Bytes for each [`Use`].
@@ -81,7 +81,7 @@ impl Counters {
 
 impl Use {
     const REQUESTS: &[Self] = &[Self::Arriving, Self::Anonymous, Self::Expected, Self::Running];
-    const RESPONSES: &[Self] = &[Self::Results, Self::Encoding, Self::Answers];
+    const RESPONSES: &[Self] = &[Self::Results, Self::Encoding, Self::Unread];
     const CALLS: &[Self] = &[
         Self::Arriving,
         Self::Anonymous,
@@ -90,7 +90,7 @@ impl Use {
         Self::Results,
         Self::Pages,
         Self::Encoding,
-        Self::Answers,
+        Self::Unread,
     ];
 }
 
@@ -108,7 +108,7 @@ pub(crate) struct Budget {
     /// Notified when an account does not get the memory that it asks for.
     shortage: Notify,
     /// What the connections that have closed were lacking: for a call, and for [`Use::Open`].
-    left_lacking: [Shortfall; 2],
+    closed_shortfalls: [Shortfall; 2],
     evictions: AtomicU64,
 }
 
@@ -120,8 +120,8 @@ pub(crate) struct Account {
     held: Counters,
     /// The total of the bytes that the client has sent and read.
     transferred: AtomicUsize,
-    lacks_for_calls: Shortfall,
-    lacks_for_open: Shortfall,
+    call_shortfall: Shortfall,
+    open_shortfall: Shortfall,
     /// The requests that the node has stopped reading until it has memory for them.
     delayed_requests: AtomicUsize,
     /// The reads that were refused for lack of memory, and that the node is retrying.
@@ -169,7 +169,7 @@ impl Budget {
             accounts: Mutex::default(),
             last_id: AtomicU64::new(0),
             shortage: Notify::new(),
-            left_lacking: Default::default(),
+            closed_shortfalls: Default::default(),
             evictions: AtomicU64::new(0),
         })
     }
@@ -180,7 +180,7 @@ impl Budget {
     }
 
     /// The limit for requests, and again for streams, so that neither can leave the answers without memory.
-    const fn most_per_use(&self) -> usize {
+    const fn max_per_use(&self) -> usize {
         self.total() / 5 * 3
     }
 
@@ -201,8 +201,8 @@ impl Budget {
             id: self.last_id.fetch_add(1, Relaxed),
             held: Counters::default(),
             transferred: AtomicUsize::new(0),
-            lacks_for_calls: Shortfall::default(),
-            lacks_for_open: Shortfall::default(),
+            call_shortfall: Shortfall::default(),
+            open_shortfall: Shortfall::default(),
             delayed_requests: AtomicUsize::new(0),
             retried_reads: AtomicUsize::new(0),
             polling: Semaphore::new(1),
@@ -232,26 +232,26 @@ impl Account {
 
     /// Whether the account may hold `bytes` more.
     pub(crate) fn admits(&self, purpose: Use, bytes: usize) -> bool {
-        self.admits_part(purpose, bytes, bytes, Patience::CanWait)
+        self.admits_part(purpose, bytes, bytes, OnShortage::Wait)
     }
 
     /// Whether the account may hold `bytes` more of something that then has `length` bytes.
-    fn admits_part(&self, purpose: Use, bytes: usize, length: usize, patience: Patience) -> bool {
+    fn admits_part(&self, purpose: Use, bytes: usize, length: usize, on_shortage: OnShortage) -> bool {
         let (Budget { used, request_bytes, shortage, .. }, total) = (&*self.budget, self.budget.total());
         let held = bytes
             + self.held(match purpose {
                 Use::Open => &[Use::Open],
                 // Requests end only with their answers, so they must not keep these waiting.
-                Use::Results | Use::Encoding | Use::Answers => Use::RESPONSES,
+                Use::Results | Use::Encoding | Use::Unread => Use::RESPONSES,
                 Use::Arriving | Use::Anonymous | Use::Expected | Use::Running | Use::Pages => Use::CALLS,
             });
         if held <= GUARANTEED_CONNECTION_BYTES {
             return true;
         }
-        let most = self.budget.most_per_use();
-        let fits_requests = || used.sum(Use::REQUESTS) + bytes <= most.min(*request_bytes);
+        let limit = self.budget.max_per_use();
+        let fits_requests = || used.sum(Use::REQUESTS) + bytes <= limit.min(*request_bytes);
         let fits_purpose = match purpose {
-            Use::Open => used.sum(&[purpose]) + bytes <= most,
+            Use::Open => used.sum(&[purpose]) + bytes <= limit,
             Use::Anonymous if length > MAX_SHORT_RESERVATION_BYTES => {
                 used.sum(&[purpose]) + bytes <= MAX_ANONYMOUS_REQUEST_BYTES && fits_requests()
             }
@@ -269,10 +269,10 @@ impl Account {
             _ => total / 32,
         };
         let missing = (held + held / 4 + reserve).saturating_sub(total.saturating_sub(self.budget.used()));
-        let missing = missing.max(self.missing_under_pressure(purpose, bytes, patience));
+        let missing = missing.max(self.missing_under_pressure(purpose, bytes, on_shortage));
         let fits = fits_purpose && missing == 0;
-        let lacks = if purpose == Use::Open { &self.lacks_for_open } else { &self.lacks_for_calls };
-        if !fits && lacks.note((held - bytes).max(missing - missing / 5)) {
+        let shortfall = if purpose == Use::Open { &self.open_shortfall } else { &self.call_shortfall };
+        if !fits && shortfall.note((held - bytes).max(missing - missing / 5)) {
             shortage.notify_one();
         }
         fits
@@ -295,7 +295,7 @@ impl Account {
 
     /// Like [`try_take`](Self::try_take), for a call that fails without the memory.
     pub(crate) fn try_take_now(self: &Arc<Self>, purpose: Use, bytes: usize) -> Option<Share> {
-        self.admits_part(purpose, bytes, bytes, Patience::Fails).then(|| self.charge(purpose, bytes))
+        self.admits_part(purpose, bytes, bytes, OnShortage::Fail).then(|| self.charge(purpose, bytes))
     }
 
     /// Waits until the account may hold `bytes` more, and reserves them.
@@ -330,14 +330,14 @@ impl Account {
     pub(crate) fn unread(self: &Arc<Self>, answer: impl Into<Bytes>) -> Bytes {
         let answer = answer.into();
         match answer.len() {
-            ..MIN_CHARGED_ANSWER_BYTES => answer,
-            bytes => self.charge(Use::Answers, bytes).attach(answer),
+            ..MIN_CHARGED_RESPONSE_BYTES => answer,
+            bytes => self.charge(Use::Unread, bytes).attach(answer),
         }
     }
 
     /// Whether the answers of all clients hold at most a quarter of the budget, so that one can be longer than necessary.
     pub(crate) fn has_spare_memory(&self) -> bool {
-        self.budget.used.sum(&[Use::Encoding, Use::Answers]) <= self.budget.available() / 4
+        self.budget.used.sum(&[Use::Encoding, Use::Unread]) <= self.budget.available() / 4
     }
 
     pub(super) fn add(&self, purpose: Use, bytes: usize) {
@@ -376,10 +376,10 @@ impl Account {
 impl Drop for Account {
     fn drop(&mut self) {
         let was_evicted = self.budget.accounts().remove(&self.id).is_none();
-        for (left, lacks) in
-            self.budget.left_lacking.iter().zip([&self.lacks_for_calls, &self.lacks_for_open])
+        for (left, shortfall) in
+            self.budget.closed_shortfalls.iter().zip([&self.call_shortfall, &self.open_shortfall])
         {
-            if let Some(bytes) = lacks.take().filter(|_| !was_evicted) {
+            if let Some(bytes) = shortfall.take().filter(|_| !was_evicted) {
                 left.note(bytes);
             }
         }
@@ -408,7 +408,7 @@ impl Share {
     /// Sets the size, if the account may hold that much.
     pub(crate) fn try_resize(&mut self, bytes: usize) -> bool {
         let admits = |account: &Arc<Account>| {
-            account.admits_part(self.purpose, bytes - self.bytes, bytes, Patience::Fails)
+            account.admits_part(self.purpose, bytes - self.bytes, bytes, OnShortage::Fail)
         };
         let fits = bytes <= self.bytes || self.account.as_ref().is_none_or(admits);
         if fits {

@@ -6,7 +6,7 @@ use kv_client::protocol::Refusal;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-use super::reply::{Answered, CallId, Outlet, Reply};
+use super::reply::{Answered, CallId, Reply, ReplySink};
 use super::request::Request;
 use super::{Client, Service, Trace};
 
@@ -18,7 +18,7 @@ struct Call {
 
 struct State {
     answer: Option<oneshot::Sender<Answered>>,
-    late_refusal: Refusal,
+    timeout_refusal: Refusal,
 }
 
 impl Call {
@@ -28,7 +28,7 @@ impl Call {
     }
 }
 
-impl Outlet for Call {
+impl ReplySink for Call {
     fn client(&self) -> &Client {
         &self.client
     }
@@ -45,8 +45,8 @@ impl Outlet for Call {
         }
     }
 
-    fn set_late_refusal(&self, _call: CallId, refusal: Refusal) {
-        self.state().late_refusal = refusal;
+    fn set_timeout_refusal(&self, _call: CallId, refusal: Refusal) {
+        self.state().timeout_refusal = refusal;
     }
 }
 
@@ -60,9 +60,9 @@ impl Service {
         trace: Option<Trace>,
     ) -> impl Future<Output = Answered> + use<> {
         let (answer, answered) = oneshot::channel();
-        let (deadline, late_refusal) = (request.context.deadline, request.late_refusal());
+        let (deadline, timeout_refusal) = (request.context.deadline, request.timeout_refusal());
         let call = Arc::new(Call {
-            state: Mutex::new(State { answer: Some(answer), late_refusal }),
+            state: Mutex::new(State { answer: Some(answer), timeout_refusal }),
             client: Arc::clone(client),
         });
         let submitted = self.perform(request, Reply::new(Arc::clone(&call) as _, CallId(0)).traced(trace));
@@ -74,7 +74,7 @@ impl Service {
             };
             match timeout_at(deadline, answered).await {
                 Ok(Ok(answered)) => answered,
-                _ => service.refused(call.state().late_refusal.clone()),
+                _ => service.refused(call.state().timeout_refusal.clone()),
             }
         }
     }

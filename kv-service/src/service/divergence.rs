@@ -25,12 +25,12 @@ use crate::store::{Alarm, AlarmKind};
 
 #[derive(Debug, Default)]
 pub(super) struct Divergence {
-    found: Mutex<Found>,
+    findings: Mutex<Findings>,
     is_due: Notify,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Found {
+struct Findings {
     /// The entry after which this node has other data than the majority.
     own: Option<u64>,
     /// Whether any two members have different data.
@@ -49,12 +49,12 @@ impl Divergence {
             .filter(|(cluster_id, _)| Some(*cluster_id) == parts.local.cluster_id)
             .map(|(_, index)| index);
         parts.shared.health.update(|condition| condition.has_diverged = own.is_some());
-        Self { found: Mutex::new(Found { own, ..Found::default() }), is_due: Notify::new() }
+        Self { findings: Mutex::new(Findings { own, ..Findings::default() }), is_due: Notify::new() }
     }
 
-    fn found(&self) -> MutexGuard<'_, Found> {
+    fn findings(&self) -> MutexGuard<'_, Findings> {
         // A panic never leaves the value invalid, so a poisoned lock is safe to use.
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
+        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -69,19 +69,22 @@ impl Service {
     }
 
     pub(super) fn has_difference(&self) -> bool {
-        let found = self.divergence.found();
-        found.has_difference || found.own.is_some() || !found.refusing.is_empty()
+        let findings = self.divergence.findings();
+        findings.has_difference || findings.own.is_some() || !findings.refusing.is_empty()
     }
 
     pub(super) fn divergence_alarms(&self) -> Vec<Alarm> {
-        let found = self.divergence.found();
-        let members =
-            found.own.map(|_| self.parts.local.node_id).into_iter().chain(found.refusing.iter().copied());
+        let findings = self.divergence.findings();
+        let members = findings
+            .own
+            .map(|_| self.parts.local.node_id)
+            .into_iter()
+            .chain(findings.refusing.iter().copied());
         members.map(|id| Alarm { kind: AlarmKind::Corrupt, member: id.get(), is_automatic: true }).collect()
     }
 
     pub(super) fn own_divergence(&self) -> Option<String> {
-        let index = self.divergence.found().own?;
+        let index = self.divergence.findings().own?;
         Some(format!(
             "this node and the majority have different data after entry {index}, so it serves no keys (alarm CORRUPT). \
              It keeps its data, which can have writes that the others lack. To replace it, stop it, keep a copy of its \
@@ -119,32 +122,33 @@ impl Service {
 
     async fn compare(&self) -> Option<()> {
         let members = self.observed.borrow().configuration.clone()?;
-        let (own, others) = tokio::join!(self.told(), self.ask_members());
+        let (own, others) = tokio::join!(self.status_message(), self.ask_members());
         let own = own?.report.status;
-        let hashes = Hashes::of(others.iter().map(|told| &told.report.status).chain([&own]));
-        let before = self.divergence.found().clone();
-        let refusing = others.iter().filter(|told| told.fitness.as_ref().is_some_and(|it| it.has_diverged));
+        let hashes = Hashes::of(others.iter().map(|message| &message.report.status).chain([&own]));
+        let before = self.divergence.findings().clone();
+        let refusing =
+            others.iter().filter(|message| message.fitness.as_ref().is_some_and(|it| it.has_diverged));
         let mut refusing: Vec<_> = refusing.filter_map(StatusMessage::id).collect();
         refusing.sort_unstable();
-        let mut found = Found { has_difference: hashes.have_difference(), refusing, ..before.clone() };
+        let mut findings = Findings { has_difference: hashes.have_difference(), refusing, ..before.clone() };
         match hashes.verdict(self.parts.local.node_id, &members) {
             Some(Verdict::Differs { index, majority }) => {
-                found.own = before.own.or(Some(index));
-                found.majority = majority;
+                findings.own = before.own.or(Some(index));
+                findings.majority = majority;
             }
             // After a restart, the node passes the entries before the difference again.
             Some(Verdict::Agrees { index }) if before.own.is_some_and(|since| index > since) => {
                 tracing::info!(index, "this node has the data of the majority again");
-                found.own = None;
+                findings.own = None;
             }
             Some(Verdict::Agrees { .. }) | None => {}
         }
-        *self.divergence.found() = found.clone();
-        self.health().update(|condition| condition.has_diverged = found.own.is_some());
-        if found.own != before.own {
-            self.parts.files.update(SmallFile::Diverged, self.cluster_id().zip(found.own)).await;
+        *self.divergence.findings() = findings.clone();
+        self.health().update(|condition| condition.has_diverged = findings.own.is_some());
+        if findings.own != before.own {
+            self.parts.files.update(SmallFile::Diverged, self.cluster_id().zip(findings.own)).await;
         }
-        if found != before {
+        if findings != before {
             self.call_members(&PeerRequest::Compare).await;
         }
         Some(())
@@ -156,7 +160,7 @@ impl Service {
         loop {
             self.health().until(|now| now.has_diverged).await;
             if self.observed.borrow().role == RoleName::Leader {
-                let majority = self.divergence.found().majority.clone();
+                let majority = self.divergence.findings().majority.clone();
                 let successor = attempts.checked_rem(majority.len()).map(|at| majority[at]);
                 attempts += 1;
                 if let Err(error) = self.parts.node.transfer_leadership(successor).await {

@@ -40,7 +40,7 @@ pub(super) enum Route {
 
 /// Why writes at this node do not complete.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum WritesFail {
+pub(crate) enum WriteCheckError {
     #[error("writes do not complete: this node or its leader applies none of its pending entries")]
     Stalled,
     #[error("the node cannot forward writes to the leader: {0}")]
@@ -98,19 +98,19 @@ impl Service {
     }
 
     /// Checks that writes at this node can complete now. The path of writes differs from that of reads.
-    pub(crate) async fn check_writes(&self, deadline: Instant) -> Result<(), WritesFail> {
+    pub(crate) async fn check_writes(&self, deadline: Instant) -> Result<(), WriteCheckError> {
         if self.is_stalled().await {
-            return Err(WritesFail::Stalled);
+            return Err(WriteCheckError::Stalled);
         }
         let request = PeerRequest::Progress.encode(Bytes::new());
         let Route::Answered(answered) = self.ask_leader(request, Repeat::IsHarmless, deadline).await else {
             return Ok(());
         };
         match answered.result {
-            Ok(_) if matches!(decode_head(&answered.data), Ok(true)) => Err(WritesFail::Stalled),
+            Ok(_) if matches!(decode_head(&answered.data), Ok(true)) => Err(WriteCheckError::Stalled),
             // An older leader does not know the request, and its refusal shows that it is in reach.
             Ok(_) | Err(Refusal::BadRequest(_)) => Ok(()),
-            Err(refusal) => Err(WritesFail::Unreachable(refusal)),
+            Err(refusal) => Err(WriteCheckError::Unreachable(refusal)),
         }
     }
 

@@ -103,30 +103,30 @@ impl Service {
         self.read_leases(reply, deadline, |store| store.stats().leases, list).await
     }
 
-    /// Calls `look` with the leader's store and the cluster time in microseconds. `size` returns the number
-    /// of keys or leases that `look` can visit. With more than [`MAX_INLINE_LEASE_ITEMS`], the call is a long
+    /// Calls `read` with the leader's store and the cluster time in microseconds. `size` returns the number
+    /// of keys or leases that `read` can visit. With more than [`MAX_INLINE_LEASE_ITEMS`], the call is a long
     /// read on another thread.
     async fn read_leases<T: Send + 'static>(
         &self,
         reply: &Reply,
         deadline: Instant,
         size: impl FnOnce(&Store) -> u64 + Send + 'static,
-        look: impl FnOnce(&Store, u64) -> Result<T, AccessError> + Send + 'static,
+        read: impl FnOnce(&Store, u64) -> Result<T, AccessError> + Send + 'static,
     ) -> Result<T, Refusal> {
         let (term, clock) = (self.own_term()?, self.parts.shared.clock.clone());
-        let look = move |store: &Store| (look(store, clock.micros(term)), store.stats());
-        let look_if_short = move |store: &Store| {
-            if size(store) <= MAX_INLINE_LEASE_ITEMS { Ok(look(store)) } else { Err(look) }
+        let read = move |store: &Store| (read(store, clock.micros(term)), store.stats());
+        let read_if_short = move |store: &Store| {
+            if size(store) <= MAX_INLINE_LEASE_ITEMS { Ok(read(store)) } else { Err(read) }
         };
-        let looked = self.parts.node.read(Consistency::Linearizable, look_if_short).await;
-        let (found, stats) = match looked.map_err(|error| self.read_refusal(error))? {
-            Ok(looked) => looked,
-            Err(look) => {
+        let result = self.parts.node.read(Consistency::Linearizable, read_if_short).await;
+        let (found, stats) = match result.map_err(|error| self.read_refusal(error))? {
+            Ok(result) => result,
+            Err(read) => {
                 let permit = self.permit_for_read(reply, Work::LongRead, deadline).await?;
                 // The copy follows the wait, so that waiting requests keep no old state in memory.
                 let store = self.copy().await?;
-                let looked = tokio::task::spawn_blocking(move || (look(&store), permit));
-                looked.await.map_err(|_stopping| Refusal::Busy)?.0
+                let result = tokio::task::spawn_blocking(move || (read(&store), permit));
+                result.await.map_err(|_stopping| Refusal::Busy)?.0
             }
         };
         self.seen.note(stats.revision, stats.applied_index);

@@ -36,10 +36,10 @@ use queue::{Client, Queue};
 /// A cache of checked passwords, so that a client that reconnects does not cause another slow PBKDF2 run.
 #[derive(Debug, Default)]
 pub(super) struct Logins {
-    right: Checked,
+    right: LoginCache,
     /// The failed logins. They are cached so that clients that keep sending an old password do not
     /// fill the queue for password checks.
-    wrong: Checked,
+    wrong: LoginCache,
     /// Allows one calculation of a password's hash at a time, so that wrong passwords cannot
     /// overload the node.
     queue: Queue,
@@ -77,7 +77,7 @@ type Login = (UserId, [u8; 32]);
 
 /// A bounded set of logins. A panic never leaves the set invalid, so a poisoned lock is safe to use.
 #[derive(Clone, Debug, Default)]
-struct Checked(Arc<Mutex<HashSet<Login>>>);
+struct LoginCache(Arc<Mutex<HashSet<Login>>>);
 
 impl Service {
     /// The users and roles after the last entry that this node has applied.
@@ -426,7 +426,7 @@ impl Logins {
     }
 }
 
-impl Checked {
+impl LoginCache {
     fn contains(&self, login: &Login) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).contains(login)
     }

@@ -5,7 +5,7 @@
 //!            encode ◄─ Reply ◄─────┘
 //! ```
 //! The service does not depend on a protocol. Each protocol (native or etcd) checks and decodes its requests,
-//! and its [`Outlet`] encodes the answers. The node's task, which runs Raft and applies entries, calls the
+//! and its [`ReplySink`] encodes the answers. The node's task, which runs Raft and applies entries, calls the
 //! outlet directly with each result. So a write or a short read needs no task of its own. The methods
 //! of the service run on any thread.
 
@@ -71,7 +71,7 @@ pub(crate) use client::Client;
 use fairness::Permits;
 pub(crate) use fairness::{Permit, Work};
 use forward::OldLeader;
-pub(crate) use forward::WritesFail;
+pub(crate) use forward::WriteCheckError;
 use lease_ids::LeaseIds;
 pub(crate) use leases::AFTER_ALL_KEYS;
 use login::Logins;
@@ -81,7 +81,7 @@ pub(crate) use metrics::{GrpcCall, GrpcCalls};
 pub(crate) use peers::ask_status;
 use reads::{Read, Subject};
 pub(crate) use renewals::Renewed;
-pub(crate) use reply::{Answered, CallId, Outlet, Reply};
+pub(crate) use reply::{Answered, CallId, Reply, ReplySink};
 use request::Effect;
 pub(crate) use request::{Caller, Request, RequestContext};
 #[cfg(test)]
@@ -263,7 +263,7 @@ impl Service {
     }
 
     /// Waits for the end of a short election, such as that of an orderly restart. Returns whether there is a leader.
-    pub(crate) async fn gets_leader(&self, deadline: Instant) -> bool {
+    pub(crate) async fn wait_for_leader(&self, deadline: Instant) -> bool {
         let mut observed = self.observe();
         tokio::select! {
             biased;

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::reply::{Answered, CallId, Outlet, Reply};
+use super::reply::{Answered, CallId, Reply, ReplySink};
 use super::{Caller, Request, RequestContext, Service, StatusMessage, Use, own_credentials};
 use crate::limits::top::PEER_COUNTS_TIMEOUT;
 use crate::limits::{CLAIM_TIMEOUT, PEER_PING_INTERVAL, PEER_STATUS_TIMEOUT};
@@ -90,7 +90,7 @@ struct Peer {
     has_entry: bool,
 }
 
-impl Outlet for Peer {
+impl ReplySink for Peer {
     fn client(&self) -> &super::Client {
         &self.client
     }
@@ -118,7 +118,7 @@ impl Outlet for Peer {
     }
 
     /// Does nothing, because the calling node answers its client at the time limit.
-    fn set_late_refusal(&self, _: CallId, _: Refusal) {}
+    fn set_timeout_refusal(&self, _: CallId, _: Refusal) {}
 }
 
 /// Whether the request had no effect, and can succeed a little later or at the next leader.
@@ -280,7 +280,7 @@ impl Service {
                 .ask_old_peer(client_address, own_credentials(&self.parts.shared.access))
                 .await
                 .map(NodeReport::from),
-            answer => decode_status(answer.ok()?.message).map(|told| told.report),
+            answer => decode_status(answer.ok()?.message).map(|message| message.report),
         }
     }
 
@@ -288,7 +288,7 @@ impl Service {
     pub(crate) async fn ask_newcomer(&self, peer_address: &str) -> Option<NodeStatus> {
         let (connector, local) = (&*self.parts.connector, self.local());
         if let Some(stream) = open_stream(connector, peer_address, local, GREETING_TIMEOUT).await.ok()? {
-            return ask_status(stream).await.map(|told| told.report.status);
+            return ask_status(stream).await.map(|message| message.report.status);
         }
         let greeting = raft_net::greet(connector, peer_address, local, GREETING_TIMEOUT).await.ok()?;
         // The request has no credentials, because a non-member must not learn this node's token.

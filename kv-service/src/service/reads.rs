@@ -116,11 +116,11 @@ impl Service {
             Consistency::Serializable => node::Consistency::Serializable,
             Consistency::Lease => node::Consistency::Lease,
         };
-        self.parts.node.submit_read(consistency, move |state| service.look(read, state))
+        self.parts.node.submit_read(consistency, move |state| service.dispatch_read(read, state))
     }
 
     /// Executes a read of a few keys on the node's task, and passes each other read to another thread.
-    fn look(self: &Arc<Self>, mut read: Read, state: Result<(&Store, EntryId), ReadError>) {
+    fn dispatch_read(self: &Arc<Self>, mut read: Read, state: Result<(&Store, EntryId), ReadError>) {
         let Some((store, applied)) = self.readable(&read.reply, state) else { return };
         read.reply.enter(Stage::Execute);
         if !read.subject.is_long()
@@ -142,8 +142,8 @@ impl Service {
                 Consistency::Linearizable | Consistency::Lease => read.reply.send(self.refused(refusal)),
                 Consistency::Serializable if !read.waits => read.reply.send(self.refused(refusal)),
                 Consistency::Serializable => {
-                    read.reply.waits_by_design();
-                    read.reply.set_late_refusal(refusal);
+                    read.reply.exclude_from_slow_log();
+                    read.reply.set_timeout_refusal(refusal);
                     self.read_later(read, applied.index);
                 }
             };

@@ -38,7 +38,7 @@ enum Removal {
     #[error(
         "this node is no longer a member of its cluster: {by} reports so, and no leader contacts this node"
     )]
-    StatusMessage { by: String },
+    Reported { by: String },
 }
 
 /// The answer of another node to the question whether this node is a member.
@@ -56,7 +56,7 @@ pub(crate) async fn run(
     election_timeout: Duration,
 ) {
     let mut detector =
-        Detector { node, service, election_timeout, called_at: Instant::now(), asked_at: None };
+        Detector { node, service, election_timeout, contacted_at: Instant::now(), asked_at: None };
     let mut observed = detector.node.observe();
     let mut ticks = interval(election_timeout);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -66,9 +66,9 @@ pub(crate) async fn run(
         let observation = observed.borrow_and_update().clone();
         if members != observation.configuration {
             members.clone_from(&observation.configuration);
-            announce(members.as_deref());
+            log_members(members.as_deref());
         }
-        let found = detector.look(&observation, removal.clone()).await;
+        let found = detector.check(&observation, removal.clone()).await;
         if found != removal {
             let profile = &detector.service.parts.profile;
             let remedy = profile.words().add_again;
@@ -77,9 +77,7 @@ pub(crate) async fn run(
                 .map(|why| format!("{why}. It does not vote or answer reads. Stop it, or {remedy}"));
             match &text {
                 // The start script of Bitnami's image waits for the words in parentheses.
-                Some(text)
-                    if profile.is_like_etcd && matches!(found, Some(Removal::StatusMessage { .. })) =>
-                {
+                Some(text) if profile.is_like_etcd && matches!(found, Some(Removal::Reported { .. })) => {
                     tracing::warn!(
                         "{text} (for scripts: the member has been permanently removed from the cluster)"
                     );
@@ -103,14 +101,14 @@ struct Detector {
     service: Arc<Service>,
     election_timeout: Duration,
     /// The last time at which a leader contacted this node, or the start of this task.
-    called_at: Instant,
+    contacted_at: Instant,
     /// The time of the last request to the other members.
     asked_at: Option<Instant>,
 }
 
 impl Detector {
     /// Whether this node leads, or a leader has contacted it recently. Also true if the check is impossible.
-    async fn is_in_touch(&mut self, observation: &Observation) -> bool {
+    async fn has_leader_contact(&mut self, observation: &Observation) -> bool {
         // A node that has stopped needs no check.
         let Some(status) = self.node.status().await else { return true };
         // The check is impossible after the loss of a snapshot, which contained the list of members.
@@ -120,34 +118,34 @@ impl Detector {
         let silent = status.raft.leader_silent_for;
         if observation.role == RoleName::Leader || silent.is_some_and(|silent| silent < self.election_timeout)
         {
-            self.called_at = Instant::now();
+            self.contacted_at = Instant::now();
         }
-        self.called_at.elapsed() < self.election_timeout * MAX_SILENT_ELECTION_TIMEOUTS
+        self.contacted_at.elapsed() < self.election_timeout * MAX_SILENT_ELECTION_TIMEOUTS
     }
 
-    /// Returns the reason why this node is not a member, or `None` if it is a member. `so_far` is
+    /// Returns the reason why this node is not a member, or `None` if it is a member. `previous` is
     /// the previous result.
-    async fn look(&mut self, observation: &Observation, so_far: Option<Removal>) -> Option<Removal> {
-        let is_in_touch = self.is_in_touch(observation).await;
+    async fn check(&mut self, observation: &Observation, previous: Option<Removal>) -> Option<Removal> {
+        let has_leader_contact = self.has_leader_contact(observation).await;
         let configuration = observation.configuration.as_deref();
         let listed = configuration.filter(|all| all.member(self.service.local().node_id).is_some());
-        match (is_in_touch, listed, &so_far) {
+        match (has_leader_contact, listed, &previous) {
             (true, _, None) | (true, Some(_), Some(Removal::Unlisted)) => None,
             // A leader is in contact, but the configuration does not list this node. Either the node is still
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
-            (true, None, Some(_)) => so_far,
+            (true, None, Some(_)) => previous,
             // Scripts empty the directory of a removed member, so another node must confirm the removal.
             (false, None, _) => match configuration.filter(|_| self.service.parts.profile.is_like_etcd) {
                 Some(configuration) => match self.inquire(configuration, observation).await {
                     Some(Verdict::Removal(removal)) => Some(removal),
-                    Some(Verdict::Member) | None => so_far.or(Some(Removal::Unlisted)),
+                    Some(Verdict::Member) | None => previous.or(Some(Removal::Unlisted)),
                 },
                 None => Some(Removal::Unlisted),
             },
             (_, Some(configuration), _) => match self.inquire(configuration, observation).await {
                 Some(Verdict::Removal(removal)) => Some(removal),
-                Some(Verdict::Member) if is_in_touch => None,
-                Some(Verdict::Member) | None => so_far,
+                Some(Verdict::Member) if has_leader_contact => None,
+                Some(Verdict::Member) | None => previous,
             },
         }
     }
@@ -176,7 +174,7 @@ impl Detector {
         while let Some(answered) = asking.join_next().await {
             match answered.ok().flatten().and_then(|report| self.judge(&report.status, observation)) {
                 Some(Verdict::Removal(removal)) => return Some(Verdict::Removal(removal)),
-                told => verdict = verdict.or(told),
+                reported => verdict = verdict.or(reported),
             }
         }
         verdict
@@ -184,21 +182,24 @@ impl Detector {
 
     /// Checks whether the status of another node lists this node as a member. Returns `None` if the
     /// status is inconclusive.
-    fn judge(&self, told: &NodeStatus, observation: &Observation) -> Option<Verdict> {
+    fn judge(&self, reported: &NodeStatus, observation: &Observation) -> Option<Verdict> {
         let (own, cluster_id) =
             (self.service.local().node_id.to_string(), observation.cluster_id?.to_string());
-        let by = || format!("node {} ({})", told.name, told.node_id);
-        let theirs = told.cluster_id.clone()?;
-        let knows = theirs == cluster_id && told.leader_id.is_some() && told.term >= observation.term.0;
-        let lists_it = told.members.iter().any(|member| member.node_id == own);
-        knows.then(|| {
-            if lists_it { Verdict::Member } else { Verdict::Removal(Removal::StatusMessage { by: by() }) }
-        })
+        let by = || format!("node {} ({})", reported.name, reported.node_id);
+        let theirs = reported.cluster_id.clone()?;
+        let knows =
+            theirs == cluster_id && reported.leader_id.is_some() && reported.term >= observation.term.0;
+        let lists_it = reported.members.iter().any(|member| member.node_id == own);
+        knows.then(
+            || {
+                if lists_it { Verdict::Member } else { Verdict::Removal(Removal::Reported { by: by() }) }
+            },
+        )
     }
 }
 
 /// Logs the members of the cluster.
-fn announce(configuration: Option<&Configuration>) {
+fn log_members(configuration: Option<&Configuration>) {
     if let Some(configuration) = configuration {
         tracing::info!(members = %Members(configuration), "current configuration");
     }

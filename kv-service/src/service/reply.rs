@@ -33,7 +33,7 @@ pub(crate) struct Answered {
 impl Answered {
     /// Whether a request had no effect, and can succeed at this node a little later. Clients of etcd do not repeat a
     /// write, because no error tells them that it had no effect. A repeated write waits for the next leader.
-    pub(crate) const fn must_repeat(&self, is_change: bool) -> bool {
+    pub(crate) const fn must_retry(&self, is_change: bool) -> bool {
         match self.result {
             Err(Refusal::NoLeader) => is_change,
             Err(
@@ -46,12 +46,12 @@ impl Answered {
     }
 }
 
-/// Identifies a request of an [`Outlet`]. No two requests of the same outlet have the same id.
+/// Identifies a request of an [`ReplySink`]. No two requests of the same outlet have the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CallId(pub(crate) u64);
 
 /// Sends answers to a client. Each protocol has its own implementation.
-pub(crate) trait Outlet: Send + Sync + 'static {
+pub(crate) trait ReplySink: Send + Sync + 'static {
     /// The connection of the requests.
     fn client(&self) -> &Client;
 
@@ -63,12 +63,12 @@ pub(crate) trait Outlet: Send + Sync + 'static {
     fn answer(&self, call: CallId, answered: Answered);
 
     /// Sets the refusal that the client receives if the request times out.
-    fn set_late_refusal(&self, call: CallId, refusal: Refusal);
+    fn set_timeout_refusal(&self, call: CallId, refusal: Refusal);
 }
 
 /// Answers one request. The client gets only the first answer.
 pub(crate) struct Reply {
-    outlet: Arc<dyn Outlet>,
+    sink: Arc<dyn ReplySink>,
     call: CallId,
     measured: Option<(Arc<Requests>, Kind, Instant)>,
     /// Whether the request has no effect, so that the client can repeat it.
@@ -82,9 +82,9 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
-    pub(crate) fn new(outlet: Arc<dyn Outlet>, call: CallId) -> Self {
+    pub(crate) fn new(sink: Arc<dyn ReplySink>, call: CallId) -> Self {
         Self {
-            outlet,
+            sink,
             call,
             measured: None,
             is_read: false,
@@ -108,7 +108,7 @@ impl Reply {
     }
 
     /// Marks a request that waits because its client has asked for that. Such a request is not slow.
-    pub(super) fn waits_by_design(&self) {
+    pub(super) fn exclude_from_slow_log(&self) {
         self.trace.iter().for_each(Trace::discard);
     }
 
@@ -140,19 +140,19 @@ impl Reply {
         Self { _memory: Some(Arc::new(memory)), ..self }
     }
 
-    /// See [`Outlet::client`].
+    /// See [`ReplySink::client`].
     pub(super) fn client(&self) -> &Client {
-        self.outlet.client()
+        self.sink.client()
     }
 
-    /// See [`Outlet::is_awaited`].
+    /// See [`ReplySink::is_awaited`].
     pub(super) fn is_awaited(&self) -> bool {
-        self.outlet.is_awaited(self.call)
+        self.sink.is_awaited(self.call)
     }
 
     /// Whether the client has memory for an answer with `bytes` bytes of data. The share of a request covers short data.
     pub(super) fn has_memory(&self, bytes: usize) -> bool {
-        bytes <= KEPT_RESULT_BYTES || self.client().memory.admits(Use::Answers, bytes)
+        bytes <= KEPT_RESULT_BYTES || self.client().memory.admits(Use::Unread, bytes)
     }
 
     /// Removes long data for which the client has no memory.
@@ -169,14 +169,14 @@ impl Reply {
         // outcome without the results.
         if bytes > reserved.bytes()
             && client.memory.is_overdrawn()
-            && client.memory.held(&[Use::Answers]) > MAX_RESULT_BYTES
+            && client.memory.held(&[Use::Unread]) > MAX_RESULT_BYTES
             && let Ok(Answer::Applied(Outcome::Ran { dropped, .. })) = &mut answered.result
         {
             (*dropped, answered.data) = (true, Bytes::new());
         }
     }
 
-    /// See [`Outlet::answer`].
+    /// See [`ReplySink::answer`].
     pub(super) fn send(&self, mut answered: Answered) {
         self.fit(&mut answered);
         if let Some((requests, kind, began)) = &self.measured {
@@ -185,11 +185,11 @@ impl Reply {
         if let Some(trace) = &self.trace {
             trace.answered(&answered, || self.is_awaited());
         }
-        self.outlet.answer(self.call, answered);
+        self.sink.answer(self.call, answered);
     }
 
-    /// See [`Outlet::set_late_refusal`].
-    pub(super) fn set_late_refusal(&self, refusal: Refusal) {
-        self.outlet.set_late_refusal(self.call, refusal);
+    /// See [`ReplySink::set_timeout_refusal`].
+    pub(super) fn set_timeout_refusal(&self, refusal: Refusal) {
+        self.sink.set_timeout_refusal(self.call, refusal);
     }
 }

@@ -9,7 +9,7 @@ use kv_client::protocol::{Body, Reason, Refusal};
 use tokio::time::Instant;
 
 use super::budget::Share;
-use super::top::Touched;
+use super::top::RequestKeys;
 use crate::limits::{CHANGE_COST_BYTES, MAX_FORWARD_MARGIN_TIME};
 use crate::store::{ExtraCommand, VERSION_3};
 
@@ -23,7 +23,7 @@ pub(crate) struct Request {
     pub(super) needed_version: u32,
     /// The time to live, if the request grants a lease and leaves its id to the cluster.
     pub(super) unnamed_lease_ms: Option<u64>,
-    pub(super) touched: Option<Touched>,
+    pub(super) touched: Option<RequestKeys>,
     pub(super) context: RequestContext,
 }
 
@@ -147,7 +147,7 @@ impl Request {
     }
 
     /// The refusal that the client receives if the request times out.
-    pub(crate) fn late_refusal(&self) -> Refusal {
+    pub(crate) fn timeout_refusal(&self) -> Refusal {
         let late = Reason::DeadlinePassed;
         if self.is_change() { Refusal::Unknown(late) } else { Refusal::NotApplied(late) }
     }
@@ -174,7 +174,7 @@ fn check(
     body: &Body,
     command: &[u8],
     unnamed_lease_ms: &mut Option<u64>,
-    touched: &mut Option<Touched>,
+    touched: &mut Option<RequestKeys>,
 ) -> Result<(Effect, Costs, u32), CommandError> {
     let mut costs = Costs::default();
     let effect = match body {
@@ -195,7 +195,7 @@ fn check(
             match &command {
                 Command::Transaction(transaction) => {
                     costs.add(transaction);
-                    *touched = Touched::of_transaction(transaction);
+                    *touched = RequestKeys::of_transaction(transaction);
                 }
                 Command::GrantLease { lease: 0, ttl_ms } => *unnamed_lease_ms = Some(*ttl_ms),
                 Command::RevokeLease { .. } => costs.deletes_many = true,
@@ -209,7 +209,7 @@ fn check(
             return Err(CommandError::TrailingBytes { found: command.len() as u64 });
         }
         Body::Read { query, .. } => {
-            *touched = Some(Touched::of_keys(query.keys()));
+            *touched = Some(RequestKeys::of_keys(query.keys()));
             reads.check_query(query).map(|()| Effect::None)?
         }
         Body::Watch(query) => {

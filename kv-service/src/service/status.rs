@@ -68,9 +68,9 @@ pub(super) fn parse_id(text: &str) -> Option<NodeId> {
 impl Service {
     /// Returns the answer to a request for the node's status.
     pub(super) async fn answer_status(&self) -> Answered {
-        match self.told().await {
-            Some(told) => {
-                let json = serde_json::to_vec(&told).expect("texts and numbers are always JSON");
+        match self.status_message().await {
+            Some(message) => {
+                let json = serde_json::to_vec(&message).expect("texts and numbers are always JSON");
                 self.answered(Ok(Answer::Status), Bytes::from(json))
             }
             None => self.refused(Refusal::NotApplied(Reason::Stopping)),
@@ -80,7 +80,7 @@ impl Service {
     /// Returns the metrics of the node, or `None` if the node has stopped.
     pub(crate) async fn metrics(&self, etcd_version: &'static str, is_open_metrics: bool) -> Option<String> {
         let (peers, links) = (self.parts.forwarder.peers.all(), self.parts.forwarder.calls.peers());
-        let NodeReport { status, problems, .. } = self.told().await?.report;
+        let NodeReport { status, problems, .. } = self.status_message().await?.report;
         let count =
             |kind: ProblemKind| problems.iter().filter(|problem| problem.code == kind.code()).count() as u64;
         let page = Page {
@@ -122,7 +122,7 @@ impl Service {
     /// Returns the status of each member that answers in time, in the order of the members.
     /// Returns `None` if the node has stopped.
     async fn reports(self: &Arc<Self>) -> Option<Vec<Option<NodeReport>>> {
-        let report = self.told().await?.report;
+        let report = self.status_message().await?.report;
         let own = &report.status;
         let mut asking = JoinSet::new();
         let mut statuses = vec![None; own.members.len()];
@@ -164,7 +164,7 @@ impl Service {
     }
 
     /// Returns the status of the node, or `None` if the node has stopped.
-    pub(crate) async fn told(&self) -> Option<StatusMessage> {
+    pub(crate) async fn status_message(&self) -> Option<StatusMessage> {
         let status = self.parts.node.status().await?;
         let look = self.parts.node.read(Consistency::Serializable, store_status);
         let store = match timeout(STORE_STATUS_TIMEOUT, look).await {

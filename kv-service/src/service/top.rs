@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 
 pub(super) use counts::Load;
 use counts::NodeCounts;
-pub(super) use keys::Touched;
+pub(super) use keys::RequestKeys;
 pub(crate) use meter::{Meter, Watching};
 use report::Missing;
 pub(super) use slow::SlowLog;

@@ -19,14 +19,14 @@ use crate::store::{Changed, Feed, Position, Store};
 use crate::tasks::notifier::{Inbox, Notifier, Registration};
 
 /// The result of reading the next changes.
-enum Look {
+enum PollOutcome {
     /// The request is already answered, or its client is no longer connected.
-    Over,
+    Finished,
     /// The watch must wait, because the client has no memory for the answer.
-    Full,
+    NoMemory,
     /// No change before this position matches the watch. If the position is the end of the history, the watch
     /// is registered there.
-    Nothing(Position, Option<Registration>),
+    NoChanges(Position, Option<Registration>),
 }
 
 /// The user of a request, and the secret of the tokens at its arrival. The logout of all clients replaces that secret.
@@ -78,11 +78,11 @@ impl Service {
         &self.parts.shared.watches
     }
 
-    /// Calls `look` with a feed of the applied state, while the notifier is paused. The caller runs on a worker.
+    /// Calls `read` with a feed of the applied state, while the notifier is paused. The caller runs on a worker.
     ///
     /// # Errors
     /// The reason why clients cannot read the state.
-    pub(crate) async fn with_feed<R>(&self, look: impl FnOnce(&Feed) -> R) -> Result<R, Refusal> {
+    pub(crate) async fn with_feed<R>(&self, read: impl FnOnce(&Feed) -> R) -> Result<R, Refusal> {
         self.refuse_if_diverged()?;
         let (_paused, watches) = (self.watches().pause().await, self.watches().clone());
         let copy = move |store: &Store| (watches.follow(store), store.stats().applied_index);
@@ -90,7 +90,7 @@ impl Service {
         let (feed, applied) = copied.map_err(|error| self.read_refusal(error))?;
         self.seen.note(feed.revision(), applied);
         self.nothing_to_read(applied)
-            .map_or_else(|| Ok(look(&feed)), |reason| Err(Refusal::NotApplied(reason)))
+            .map_or_else(|| Ok(read(&feed)), |reason| Err(Refusal::NotApplied(reason)))
     }
 
     /// Waits for the next changes, at most until the time `until`. Returns the answer, or `None` if
@@ -113,14 +113,14 @@ impl Service {
         let mut has_caught_up = false;
         loop {
             let starts = query.revision == 0;
-            let registration = match self.look_for_changes(&query, login, &inbox, reply).await {
-                Ok(Look::Over) => return None,
-                Ok(Look::Full) => {
+            let registration = match self.poll_changes(&query, login, &inbox, reply).await {
+                Ok(PollOutcome::Finished) => return None,
+                Ok(PollOutcome::NoMemory) => {
                     sleep(pause).await;
                     pause = MAX_WATCH_BACKOFF.min(2 * pause);
                     continue;
                 }
-                Ok(Look::Nothing(Position { revision, after }, registration)) => {
+                Ok(PollOutcome::NoChanges(Position { revision, after }, registration)) => {
                     (query.revision, query.after) = (revision, after);
                     registration
                 }
@@ -154,13 +154,13 @@ impl Service {
     }
 
     /// Reads the next changes, and sends them as the answer.
-    async fn look_for_changes(
+    async fn poll_changes(
         &self,
         query: &WatchQuery,
         login: Login,
         inbox: &Arc<Inbox>,
         reply: &Reply,
-    ) -> Result<Look, Refusal> {
+    ) -> Result<PollOutcome, Refusal> {
         // A new watch must start after all acknowledged writes.
         if query.revision == 0 {
             self.parts.node.read_index().await.map_err(|error| self.read_refusal(error))?;
@@ -176,17 +176,17 @@ impl Service {
         feed: &Feed,
         inbox: &Arc<Inbox>,
         reply: &Reply,
-    ) -> Result<Look, Refusal> {
+    ) -> Result<PollOutcome, Refusal> {
         if login.user != UserId::NONE && self.access().secret() != login.secret.as_ref() {
             return Err(Refusal::Access(AccessError::NoUser));
         }
         feed.may_watch(login.user, query).map_err(Refusal::Access)?;
         let newest = feed.revision();
         if query.revision == 0 {
-            return Ok(Look::Nothing(Position { revision: newest + 1, after: Vec::new() }, None));
+            return Ok(PollOutcome::NoChanges(Position { revision: newest + 1, after: Vec::new() }, None));
         }
         if !reply.is_awaited() {
-            return Ok(Look::Over);
+            return Ok(PollOutcome::Finished);
         }
         let Some(Changed { records, count, next }) = feed.changes(query) else {
             return Err(Refusal::Compacted { wanted: query.revision, oldest: feed.oldest_watchable() });
@@ -194,16 +194,16 @@ impl Service {
         if count == 0 {
             let registration =
                 (next.revision > newest).then(|| self.watches().register(feed, query, inbox, 0));
-            return Ok(Look::Nothing(
+            return Ok(PollOutcome::NoChanges(
                 next.clone(),
                 registration.filter(|watch| watch.wait_from(next.revision)),
             ));
         }
         if !reply.has_memory(records.len()) {
-            return Ok(Look::Full);
+            return Ok(PollOutcome::NoMemory);
         }
         let Position { revision: next, after } = next;
         reply.send(self.answered(Ok(Answer::Changes { count, next, after }), records.into()));
-        Ok(Look::Over)
+        Ok(PollOutcome::Finished)
     }
 }

@@ -137,9 +137,9 @@ async fn edit(call: &mut Call, edit: Edit) -> Result<NodeId, Status> {
 /// Lets a follower apply a committed change before it lists the members. The change can have removed the leader, and has
 /// succeeded whether or not the follower catches up.
 async fn await_change(call: &mut Call) {
-    let patience = 2 * call.api.service.parts().election_timeout;
+    let timeout = 2 * call.api.service.parts().election_timeout;
     let mut waiting = Call::within(&call.api);
-    waiting.deadline = call.deadline.min(Instant::now() + patience);
+    waiting.deadline = call.deadline.min(Instant::now() + timeout);
     while waiting.catch_up().await.is_err() && Instant::now() + MEMBER_CHANGE_BACKOFF < waiting.deadline {
         sleep(MEMBER_CHANGE_BACKOFF).await;
     }

@@ -11,7 +11,7 @@ use kv_client::etcd::health::{HealthCheckRequest, HealthCheckResponse};
 use crate::server::rpc::Api;
 use crate::server::rpc::call::Call;
 use crate::server::rpc::requests::Requests;
-use crate::server::rpc::responses::Answers;
+use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::status::{Code, Status};
 
 fn status(api: &Api, request: &HealthCheckRequest) -> ServingStatus {
@@ -30,7 +30,7 @@ pub(crate) async fn check(call: Call, request: HealthCheckRequest) -> Result<Hea
 }
 
 /// Sends the status. Like each stream, the call ends with `Unavailable` when the node stops or is removed.
-pub(crate) async fn watch(api: Arc<Api>, requests: Requests, answers: Answers) -> Result<(), Status> {
+pub(crate) async fn watch(api: Arc<Api>, requests: Requests, answers: ResponseSender) -> Result<(), Status> {
     let status = status(&api, &requests.only().await?.0);
     answers.send(&HealthCheckResponse { status: status.into() });
     pending().await

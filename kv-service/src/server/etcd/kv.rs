@@ -19,7 +19,7 @@ use prost::Message;
 pub(crate) use range::{range, stream as range_stream};
 
 use crate::config::RequestLimits;
-use crate::server::rpc::call::{Call, Manner, unexpected};
+use crate::server::rpc::call::{Call, TxnOptions, unexpected};
 use crate::server::rpc::errors;
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::responses::Outgoing;
@@ -80,7 +80,7 @@ fn check_length(call: &Call, request: &impl Message, writes: bool) -> Result<(),
 async fn range_in_transaction(mut call: Call, request: RangeRequest) -> Result<RangeResponse, Status> {
     let read = Transaction::of(Operation::Read(operation::query_in_transaction(&request)?));
     let mut served =
-        call.run_with(read, Manner { is_serializable: request.serializable, is_wide: false }).await?;
+        call.run_with(read, TxnOptions { is_serializable: request.serializable, is_wide: false }).await?;
     let found = operation::found(&request, served.only()?, served.header.revision)?;
     Ok(RangeResponse { header: Some(served.header), ..found })
 }
@@ -94,12 +94,12 @@ async fn transaction(mut call: Call, request: parts::Received) -> Result<TxnResp
     let transaction = operation::transaction(&request, service.parts().request_limits.txn_ops())?;
     overlap::check(&transaction)?;
     check_length(&call, &request, !transaction.is_read_only())?;
-    let manner = Manner {
+    let options = TxnOptions {
         is_wide: operation::has_competing_errors(&transaction)
             && service.cluster_version() >= Some(VERSION_3),
         is_serializable: operation::is_serializable(&request),
     };
-    let served = call.run_with(transaction, manner).await?;
+    let served = call.run_with(transaction, options).await?;
     let header = served.header;
     let response = operation::response(&request, served.answer, header.revision)?;
     Ok(TxnResponse { header: Some(header), ..response })

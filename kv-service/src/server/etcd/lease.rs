@@ -21,7 +21,7 @@ use crate::limits::{
 };
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::requests::Requests;
-use crate::server::rpc::responses::Answers;
+use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{AFTER_ALL_KEYS, Renewed, Share, Use};
@@ -65,10 +65,11 @@ pub(crate) async fn revoke(
 pub(crate) async fn keep_alive(
     api: Arc<Api>,
     mut requests: Requests,
-    answers: Answers,
+    answers: ResponseSender,
 ) -> Result<(), Status> {
     let (memory, mut has_renewed) = (&api.client.memory, false);
-    let mut waiting = Waiting { leases: VecDeque::new(), memory: memory.charge(Use::Arriving, 0), end: None };
+    let mut waiting =
+        RenewalQueue { leases: VecDeque::new(), memory: memory.charge(Use::Arriving, 0), end: None };
     loop {
         if waiting.leases.is_empty() {
             match waiting.end {
@@ -78,12 +79,12 @@ pub(crate) async fn keep_alive(
             continue;
         }
         answers.ready(0).await;
-        let bytes = |most: usize| RENEWAL_COST_BYTES * most.min(waiting.leases.len());
-        let reserve = |most| Some((most, memory.try_take(Use::Results, bytes(most))?));
-        let (most, _batch) = memory
+        let bytes = |limit: usize| RENEWAL_COST_BYTES * limit.min(waiting.leases.len());
+        let reserve = |limit| Some((limit, memory.try_take(Use::Results, bytes(limit))?));
+        let (limit, _batch) = memory
             .poll_until(|| reserve(MAX_RENEWALS_PER_BATCH).or_else(|| reserve(MAX_RENEWALS_PER_SMALL_BATCH)))
             .await;
-        let leases = waiting.take(most);
+        let leases = waiting.take(limit);
         api.client.count_calls(api.user, leases.len(), Instant::now());
         let mut renewing =
             pin!(api.service.renew(&leases, api.user, Instant::now() + api.service.time_limit(0)));
@@ -112,14 +113,14 @@ pub(crate) async fn keep_alive(
 }
 
 /// The renewals that a stream has read ahead.
-struct Waiting {
+struct RenewalQueue {
     leases: VecDeque<u64>,
     memory: Share,
     /// The result of the stream, after its last request.
     end: Option<Result<(), Status>>,
 }
 
-impl Waiting {
+impl RenewalQueue {
     fn add(&mut self, next: Result<Option<(LeaseKeepAliveRequest, Share)>, Status>) {
         match next {
             Ok(Some((request, _share))) => self.leases.push_back(request.id.cast_unsigned()),
@@ -128,8 +129,8 @@ impl Waiting {
         self.count_memory();
     }
 
-    fn take(&mut self, most: usize) -> Vec<u64> {
-        let batch = self.leases.drain(..most.min(self.leases.len())).collect();
+    fn take(&mut self, limit: usize) -> Vec<u64> {
+        let batch = self.leases.drain(..limit.min(self.leases.len())).collect();
         self.leases.shrink_to(2 * self.leases.len());
         self.count_memory();
         batch

@@ -33,7 +33,7 @@ use super::watch::events;
 use crate::limits::FAILED_STEP_BACKOFF;
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::requests::Requests;
-use crate::server::rpc::responses::Answers;
+use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 
@@ -92,7 +92,11 @@ pub(crate) async fn leader(mut call: Call, request: LeaderRequest) -> Result<Lea
 
 /// Sends the value of the current leader of an election, and sends it again whenever the leader or its value
 /// changes.
-pub(crate) async fn observe(api: Arc<Api>, mut requests: Requests, answers: Answers) -> Result<(), Status> {
+pub(crate) async fn observe(
+    api: Arc<Api>,
+    mut requests: Requests,
+    answers: ResponseSender,
+) -> Result<(), Status> {
     // The stream can stay open indefinitely, so it releases the memory reserved for its request now.
     let Some(name) = requests.next::<LeaderRequest>().await?.map(|(request, _share)| request.name.to_vec())
     else {
@@ -114,7 +118,7 @@ pub(crate) async fn observe(api: Arc<Api>, mut requests: Requests, answers: Answ
 async fn follow(
     api: &Arc<Api>,
     name: &[u8],
-    answers: &Answers,
+    answers: &ResponseSender,
     sent: &mut i64,
 ) -> Result<Infallible, Status> {
     let mut send = |header, pair: KeyValue| {

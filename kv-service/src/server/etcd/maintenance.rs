@@ -16,7 +16,7 @@ use super::cluster::id;
 use crate::server::rpc::call::{Call, Served, unexpected};
 use crate::server::rpc::errors;
 use crate::server::rpc::status::{Code, Status};
-use crate::service::{Parts, WritesFail};
+use crate::service::{Parts, WriteCheckError};
 use crate::store::{Alarm, AlarmKind, ExtraCommand};
 
 /// Returns the status of this node.
@@ -36,7 +36,8 @@ pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusRes
         (member, kind) => format!("memberID:{member} alarm:{kind} "),
     };
     let alarms = call.api.service.own_alarms().into_iter().map(describe);
-    let problems = call.api.service.told().await.into_iter().flat_map(|told| told.report.problems);
+    let problems =
+        call.api.service.status_message().await.into_iter().flat_map(|message| message.report.problems);
     let notes = problems.filter(|problem| problem.severity == Severity::Error).map(|problem| problem.message);
     let no_leader = leader_id.is_none().then(|| errors::no_leader().text.into_owned());
     Ok(StatusResponse {
@@ -101,7 +102,7 @@ async fn list_alarms(call: &Call) -> Result<Vec<Alarm>, Status> {
     // An alarm can be the reason why writes do not complete, so the operator must see it.
     if alarms.is_empty()
         && service.has_leader()
-        && let Err(stalled @ WritesFail::Stalled) = service.check_writes(call.deadline).await
+        && let Err(stalled @ WriteCheckError::Stalled) = service.check_writes(call.deadline).await
     {
         return Err(Status::new(Code::Unavailable, stalled.to_string()));
     }

@@ -18,7 +18,7 @@ use crate::backup::format::{Contents, HASH_BYTES};
 use crate::backup::sending::Sending;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::requests::Requests;
-use crate::server::rpc::responses::{Answers, Outgoing, in_task, text};
+use crate::server::rpc::responses::{Outgoing, ResponseSender, in_task, text};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::WithoutLeader;
@@ -66,7 +66,7 @@ impl Download {
 
     /// Passes each part to `pass`, with the number of bytes that follow it. Waits while the client
     /// does not read.
-    async fn pass_on(mut self, answers: &Answers, pass: impl Fn(Vec<u8>, u64)) -> Result<(), Status> {
+    async fn pass_on(mut self, answers: &ResponseSender, pass: impl Fn(Vec<u8>, u64)) -> Result<(), Status> {
         let mut left = self.length;
         while let Some(part) = self.parts.recv().await {
             answers.ready_or_stalled(part.len()).await?;
@@ -90,7 +90,11 @@ fn failed(error: &io::Error) -> Status {
 }
 
 /// Answers a `Snapshot` call with the parts of a backup.
-pub(crate) async fn stream(api: Arc<Api>, mut requests: Requests, answers: Answers) -> Result<(), Status> {
+pub(crate) async fn stream(
+    api: Arc<Api>,
+    mut requests: Requests,
+    answers: ResponseSender,
+) -> Result<(), Status> {
     requests.next::<SnapshotRequest>().await?;
     // As with etcd, the playbook for a lost majority first saves a snapshot at the survivor.
     let download =

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use events::Responses;
 pub(crate) use events::events;
 use long_revision::LongRevision;
-use watcher::{Found, Watcher};
+use watcher::{ReadOutcome, Watcher};
 
 use crate::limits::{
     FAILED_STEP_BACKOFF, MAX_EAGER_PROGRESS_WATCHES, MAX_PROGRESS_BACKOFF, MAX_WATCH_READS_PER_TURN,
@@ -34,7 +34,7 @@ use crate::limits::{
 };
 use crate::server::rpc::call::Call;
 use crate::server::rpc::requests::Requests;
-use crate::server::rpc::responses::{Answers, unless_too_large};
+use crate::server::rpc::responses::{ResponseSender, unless_too_large};
 use crate::server::rpc::status::Status;
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Work};
@@ -56,7 +56,7 @@ type Batch = Vec<(RequestUnion, Share)>;
 /// A stream of watches.
 struct Stream {
     api: Arc<Api>,
-    answers: Answers,
+    answers: ResponseSender,
     inbox: Arc<Inbox>,
     open: Open,
     /// The newest revision that the stream has read. The feed of the notifier can be older.
@@ -83,7 +83,11 @@ struct ProgressRequest {
 }
 
 /// Serves a stream of watches until the client closes the stream.
-pub(crate) async fn serve(api: Arc<Api>, mut requests: Requests, answers: Answers) -> Result<(), Status> {
+pub(crate) async fn serve(
+    api: Arc<Api>,
+    mut requests: Requests,
+    answers: ResponseSender,
+) -> Result<(), Status> {
     let interval = api.service.parts().config.watch_progress_interval;
     let mut stream =
         Stream { api, answers, inbox: Arc::default(), open: Open::default(), revision: 0, needed_bytes: 0 };
@@ -123,7 +127,7 @@ pub(crate) async fn serve(api: Arc<Api>, mut requests: Requests, answers: Answer
 pub(crate) async fn refuse_token(
     api: Arc<Api>,
     mut requests: Requests,
-    answers: Answers,
+    answers: ResponseSender,
 ) -> Result<(), Status> {
     let refusal = WatchResponse {
         header: Some(header(&api, 0)),
@@ -148,7 +152,7 @@ pub(crate) async fn refuse_token(
 
 /// Waits until the node can handle `batch`. New watches start after all acknowledged writes, and one read confirms
 /// that for all of them. Without a leader, they start after the changes that this node has applied, as in etcd.
-async fn confirm(api: Arc<Api>, answers: Answers, batch: Batch) -> Batch {
+async fn confirm(api: Arc<Api>, answers: ResponseSender, batch: Batch) -> Batch {
     answers.ready(0).await;
     if batch.iter().any(|(request, _)| matches!(request, RequestUnion::CreateRequest(_))) {
         let mut call = Call::within(&api);
@@ -182,7 +186,7 @@ impl Stream {
     }
 
     /// Reads the next changes of each watch. Returns `None` if the node has no state to read.
-    async fn read(&mut self, batch: &mut [Box<Watcher>]) -> Option<Vec<Found>> {
+    async fn read(&mut self, batch: &mut [Box<Watcher>]) -> Option<Vec<ReadOutcome>> {
         let (Api { service, client, user, .. }, answers) = (&*self.api, &self.answers);
         let _permit = service.permit(client, Work::Watch).await;
         if batch.len() == MAX_WATCH_READS_PER_TURN {
@@ -218,7 +222,7 @@ impl Stream {
             return Err(errors::login_ended());
         }
         let header = self.header(self.revision);
-        let mut responses = Responses::new(header, found.iter().filter_map(Found::encoded));
+        let mut responses = Responses::new(header, found.iter().filter_map(ReadOutcome::encoded));
         let mut long = Vec::new();
         for (watcher, found) in batch.into_iter().zip(found) {
             self.send(watcher, found, &mut responses, &mut long)?;
@@ -240,7 +244,7 @@ impl Stream {
     fn send(
         &mut self,
         mut watcher: Box<Watcher>,
-        found: Found,
+        found: ReadOutcome,
         responses: &mut Responses,
         long: &mut Vec<(Box<Watcher>, Box<LongRevision>)>,
     ) -> Result<(), Status> {
@@ -249,7 +253,7 @@ impl Stream {
         let canceled =
             || WatchResponse { header: self.header(0), watch_id, canceled: true, ..Default::default() };
         match found {
-            Found::Changes(records) => {
+            ReadOutcome::Changes(records) => {
                 let events = events::before(&records, watcher.position())?;
                 if let Some(last) = events.last() {
                     watcher.has_sent(events::revision(last));
@@ -257,22 +261,22 @@ impl Stream {
                     self.answers.send(&WatchResponse { header, watch_id, events, ..Default::default() });
                 }
             }
-            Found::Encoded(_, None) => {}
-            Found::Encoded(events, Some(last)) => {
+            ReadOutcome::Encoded(_, None) => {}
+            ReadOutcome::Encoded(events, Some(last)) => {
                 watcher.has_sent(last);
                 responses.add(watch_id, &events);
             }
-            Found::Blocked(bytes) => self.needed_bytes = self.needed_bytes.max(bytes),
-            Found::Long(revision) => {
+            ReadOutcome::Blocked(bytes) => self.needed_bytes = self.needed_bytes.max(bytes),
+            ReadOutcome::Long(revision) => {
                 long.push((watcher, revision));
                 return Ok(());
             }
-            Found::Compacted { oldest } => {
+            ReadOutcome::Compacted { oldest } => {
                 self.answers.send(&WatchResponse { compact_revision: oldest.cast_signed(), ..canceled() });
                 return Ok(());
             }
-            Found::Denied(AccessError::LoggedOut) => return Err(errors::login_ended()),
-            Found::Denied(_) => {
+            ReadOutcome::Denied(AccessError::LoggedOut) => return Err(errors::login_ended()),
+            ReadOutcome::Denied(_) => {
                 self.answers.send(&WatchResponse { cancel_reason: DENIED.to_owned(), ..canceled() });
                 return Ok(());
             }

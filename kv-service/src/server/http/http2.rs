@@ -55,7 +55,7 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
     let mut connection = Connection {
         socket,
         input: BytesMut::new(),
-        buffers: account.charge(Use::Answers, 0),
+        buffers: account.charge(Use::Unread, 0),
         session: Session::new(resources, answer),
         needs_input: true,
         is_writing: false,

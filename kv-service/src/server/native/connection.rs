@@ -71,7 +71,7 @@ pub(crate) struct Connection {
 enum Event {
     Due,
     Written,
-    Answers,
+    Responses,
     Admitted,
     Read(usize),
     Stop,
@@ -95,7 +95,7 @@ impl Connection {
             decoder,
             inbox,
             admission,
-            outgoing_memory: client.memory.charge(Use::Answers, 0),
+            outgoing_memory: client.memory.charge(Use::Unread, 0),
             outbox: Arc::new(Outbox::new(client, protocol)),
             outgoing: WriteBuffer::new(LONG_REPLY_LIMITS),
             outgoing_bytes: 0,
@@ -139,7 +139,7 @@ impl Connection {
                     *is_writing = written?;
                     Event::Written
                 }
-                () = outbox.filled() => Event::Answers,
+                () = outbox.filled() => Event::Responses,
                 () = admission.granted() => Event::Admitted,
                 read = reader.read_buf(inbox), if reads => Event::Read(read?),
                 _ = stop.changed(), if !*closing => Event::Stop,
@@ -150,7 +150,7 @@ impl Connection {
 
     async fn on(&mut self, event: Event) -> Result<(), ConnectionError> {
         match event {
-            Event::Answers | Event::Admitted => {}
+            Event::Responses | Event::Admitted => {}
             Event::Due => return self.on_due(Instant::now()),
             Event::Written => self.on_written(),
             Event::Read(0) => {

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use super::waiting::{Waiter, Waiting};
 use crate::limits::MAX_UNREAD_BYTES;
-use crate::service::{Answered, CallId, Client, Outlet, Share, Use};
+use crate::service::{Answered, CallId, Client, ReplySink, Share, Use};
 
 /// The waiting requests and the unsent answers of one connection.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub(crate) struct View {
 
 impl Outbox {
     pub(crate) fn new(client: Arc<Client>, protocol: u16) -> Self {
-        let memory = client.memory.charge(Use::Answers, 0);
+        let memory = client.memory.charge(Use::Unread, 0);
         let limits = frame_limits(protocol);
         let frames = WriteBuffer::new(limits);
         let state =
@@ -120,7 +120,7 @@ impl Outbox {
     }
 }
 
-impl Outlet for Outbox {
+impl ReplySink for Outbox {
     fn client(&self) -> &Client {
         &self.client
     }
@@ -138,7 +138,7 @@ impl Outlet for Outbox {
         }
     }
 
-    fn set_late_refusal(&self, call: CallId, refusal: Refusal) {
+    fn set_timeout_refusal(&self, call: CallId, refusal: Refusal) {
         if let Some(request) = self.state().waiting.get_mut(call) {
             request.then = refusal;
         }
@@ -258,7 +258,7 @@ mod tests {
         let outbox = outbox();
         let call = outbox.add(request(1, 0));
         let then = Refusal::RevisionNotReached { wanted: 9, found: 4 };
-        outbox.set_late_refusal(call, then.clone());
+        outbox.set_timeout_refusal(call, then.clone());
         outbox.expire(Instant::now(), |said| {
             assert_eq!(said, then);
             answered(0)

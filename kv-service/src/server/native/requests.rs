@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::outbox::Outbox;
 use super::waiting::Waiter;
 use crate::server::error::ConnectionError;
-use crate::service::{Caller, Outlet, Reply, Request, RequestContext, Service, Share, Trace};
+use crate::service::{Caller, Reply, ReplySink, Request, RequestContext, Service, Share, Trace};
 
 /// Decodes a request and passes it to the service. `outbox` gets the answer, at the latest when the
 /// time limit of the request has passed.
@@ -64,7 +64,7 @@ pub(super) async fn take(
         Ok(mut request) => {
             request.allow_long_copies();
             service.count_keys(outbox.client(), &request);
-            let call = outbox.add(Waiter { id, deadline, then: request.late_refusal() });
+            let call = outbox.add(Waiter { id, deadline, then: request.timeout_refusal() });
             let reply =
                 Reply::new(Arc::clone(outbox) as _, call).traced(Trace::of(outbox.client(), &request));
             service.perform(request, reply).await;

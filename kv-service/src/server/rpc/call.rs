@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::status::{Code, Status};
 use super::{Api, errors};
-use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_ANSWER_BYTES, MAX_RETRY_BACKOFF};
+use crate::limits::{INITIAL_MEMORY_BACKOFF, MAX_INLINE_RESPONSE_BYTES, MAX_RETRY_BACKOFF};
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Trace, Use};
 use crate::store::{AlarmKind, ExtraCommand};
@@ -41,7 +41,7 @@ pub(crate) struct Served<T = Answer> {
 
 /// The options of a transaction.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Manner {
+pub(crate) struct TxnOptions {
     /// Whether the transaction needs the rules of a wide transaction, even if it is within the plain limits.
     pub(crate) is_wide: bool,
     /// See [`Caller::is_serializable`].
@@ -89,7 +89,7 @@ impl Call {
             })?;
         let mut answered = answered.await;
         // The caller of a watch repeats it. Its long wait must not occupy a turn.
-        if !matches!(body, Body::Watch(_)) && answered.must_repeat(is_change) {
+        if !matches!(body, Body::Watch(_)) && answered.must_retry(is_change) {
             let _request = api.client.memory.charge(Use::Running, bytes);
             let repeat = Box::pin(async {
                 let trace = Trace::of_retries(&api.client, &check(Share::none(), began)?);
@@ -104,7 +104,7 @@ impl Call {
             });
             answered = repeat.await?;
         }
-        if answered.data.len() > MAX_INLINE_ANSWER_BYTES {
+        if answered.data.len() > MAX_INLINE_RESPONSE_BYTES {
             leave_consensus_thread().await;
         }
         self.served(answered)
@@ -163,14 +163,14 @@ impl Call {
         &mut self,
         transaction: Transaction<'_>,
     ) -> impl Future<Output = Result<Served<TransactionResult>, Status>> {
-        self.run_with(transaction, Manner::default())
+        self.run_with(transaction, TxnOptions::default())
     }
 
     /// Like [`run`](Self::run), with options.
     pub(crate) async fn run_with(
         &mut self,
         transaction: Transaction<'_>,
-        Manner { is_wide, is_serializable }: Manner,
+        TxnOptions { is_wide, is_serializable }: TxnOptions,
     ) -> Result<Served<TransactionResult>, Status> {
         let only_reads = transaction.is_read_only();
         if !only_reads {
@@ -252,7 +252,7 @@ impl Api {
         let mut turn = None;
         let mut backlog = None;
         let mut pause = INITIAL_MEMORY_BACKOFF;
-        while answered.must_repeat(is_change) {
+        while answered.must_retry(is_change) {
             let wait = async {
                 if !is_change && answered.result == Err(Refusal::Busy) && turn.is_none() {
                     backlog = Some(self.client.memory.retry_read());

@@ -16,7 +16,7 @@ use super::body::Incoming;
 use super::call::{Call, Needs, until};
 use super::framing::Encoding;
 use super::requests::{Requests, decode};
-use super::responses::{Answers, Outgoing, Stream, in_task};
+use super::responses::{Outgoing, ResponseSender, Stream, in_task};
 use super::status::{Status, add_result};
 use super::{Api, errors, json};
 use crate::limits::STREAM_COST_BYTES;
@@ -85,7 +85,10 @@ impl Exchange {
 
     async fn only_encoded(self) -> Result<(Call, Bytes), Status> {
         let service = &self.api.service;
-        if self.needs_leader && !service.has_leader() && !Box::pin(service.gets_leader(self.deadline)).await {
+        if self.needs_leader
+            && !service.has_leader()
+            && !Box::pin(service.wait_for_leader(self.deadline)).await
+        {
             return Err(errors::no_leader());
         }
         let requests = Requests::new(self.body, self.encoding, &self.api);
@@ -100,11 +103,11 @@ impl Exchange {
     }
 
     /// Answers a call with a stream of answers. The handler runs [in a task](in_task), so it must wait for
-    /// [`Answers::ready`]. See [`Needs`] for `changes`.
+    /// [`ResponseSender::ready`]. See [`Needs`] for `changes`.
     pub(crate) fn stream<F>(
         self,
         changes: bool,
-        handler: impl FnOnce(Arc<Api>, Requests, Answers) -> F,
+        handler: impl FnOnce(Arc<Api>, Requests, ResponseSender) -> F,
     ) -> Response<Outgoing>
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -130,7 +133,7 @@ impl Exchange {
     pub(crate) async fn confirmed_stream<F>(
         self,
         changes: bool,
-        handler: impl FnOnce(Arc<Api>, Requests, Answers) -> F,
+        handler: impl FnOnce(Arc<Api>, Requests, ResponseSender) -> F,
     ) -> Response<Outgoing>
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -176,7 +179,7 @@ impl Encoding {
     pub(crate) fn stream<F>(
         self,
         account: &Arc<Account>,
-        handler: impl FnOnce(Answers) -> F,
+        handler: impl FnOnce(ResponseSender) -> F,
     ) -> Response<Outgoing>
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -184,7 +187,7 @@ impl Encoding {
         let Some(memory) = account.try_take(Use::Open, STREAM_COST_BYTES + size_of::<F>()) else {
             return self.failed(&errors::busy());
         };
-        let answers = Answers::new(self, Backpressure::new(Arc::clone(account)));
+        let answers = ResponseSender::new(self, Backpressure::new(Arc::clone(account)));
         let handler = Box::pin(handler(answers.clone()));
         self.response(Outgoing::Stream(Box::new(Stream::new(handler, answers, memory))))
     }

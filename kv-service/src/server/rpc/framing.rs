@@ -50,9 +50,9 @@ pub(crate) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
     [0, a, b, c, d]
 }
 
-/// Whether `data` is exactly one request without compression, of at most `most` bytes.
-pub(super) fn is_one_plain(data: &[u8], most: usize) -> bool {
-    matches!(announced(data, most), Ok(Some(length)) if length == data.len()) && !is_compressed(data)
+/// Whether `data` is exactly one request without compression, of at most `limit` bytes.
+pub(super) fn is_one_plain(data: &[u8], limit: usize) -> bool {
+    matches!(announced(data, limit), Ok(Some(length)) if length == data.len()) && !is_compressed(data)
 }
 
 pub(super) const fn is_compressed(request: &[u8]) -> bool {
@@ -60,11 +60,11 @@ pub(super) const fn is_compressed(request: &[u8]) -> bool {
 }
 
 /// Returns the length of the first request including its prefix, or `None` if the prefix is incomplete.
-pub(super) fn announced(data: &[u8], most: usize) -> Result<Option<usize>, Status> {
+pub(super) fn announced(data: &[u8], limit: usize) -> Result<Option<usize>, Status> {
     let Some(&[_compressed, length @ ..]) = data.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     match u32::from_be_bytes(length) as usize {
-        length if length <= most => Ok(Some(PREFIX_BYTES + length)),
-        length => Err(too_long(length, most)),
+        length if length <= limit => Ok(Some(PREFIX_BYTES + length)),
+        length => Err(too_long(length, limit)),
     }
 }
 
@@ -75,6 +75,6 @@ pub(crate) fn is_probe(path: &str) -> bool {
         || path.starts_with("/readyz/")
 }
 
-pub(super) fn too_long(found: usize, most: usize) -> Status {
-    Status::new(Code::ResourceExhausted, format!("the request has {found} bytes (expected at most {most})"))
+pub(super) fn too_long(found: usize, limit: usize) -> Status {
+    Status::new(Code::ResourceExhausted, format!("the request has {found} bytes (expected at most {limit})"))
 }

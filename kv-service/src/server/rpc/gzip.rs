@@ -20,13 +20,13 @@ pub(super) struct Gunzip {
     /// The number of compressed bytes that the decoder has taken.
     position: usize,
     message: Option<Bytes>,
-    most_bytes: usize,
+    max_bytes: usize,
     memory: Share,
 }
 
 impl Gunzip {
-    pub(super) const fn new(most_bytes: usize, memory: Share) -> Self {
-        Self { decoder: None, position: 0, message: None, most_bytes, memory }
+    pub(super) const fn new(max_bytes: usize, memory: Share) -> Self {
+        Self { decoder: None, position: 0, message: None, max_bytes, memory }
     }
 
     /// Continues with `input`, the whole compressed request each time. Returns the request once it is complete.
@@ -44,8 +44,8 @@ impl Gunzip {
             decoder.get_ref().len() + GZIP_STEP_OUTPUT_BYTES,
         );
         while self.position < end && decoder.get_ref().len() < enough {
-            match decoder.write(&input[self.position..end]).map_err(damaged)? {
-                0 => return Err(damaged(io::ErrorKind::InvalidData.into())),
+            match decoder.write(&input[self.position..end]).map_err(corrupt)? {
+                0 => return Err(corrupt(io::ErrorKind::InvalidData.into())),
                 taken => self.position += taken,
             }
         }
@@ -54,23 +54,23 @@ impl Gunzip {
             self.decoder = Some(decoder);
             return Ok(None);
         }
-        let message = decoder.finish().map_err(damaged)?;
+        let message = decoder.finish().map_err(corrupt)?;
         self.reserve(message.len(), 0)?;
         self.message = Some(message.into_boxed_slice().into());
         Ok(self.message.clone())
     }
 
     fn reserve(&mut self, length: usize, overhead: usize) -> Result<(), Status> {
-        if length > self.most_bytes {
+        if length > self.max_bytes {
             let text =
-                format!("the decompressed request is too long (expected at most {} bytes)", self.most_bytes);
+                format!("the decompressed request is too long (expected at most {} bytes)", self.max_bytes);
             return Err(Status::new(Code::ResourceExhausted, text));
         }
         self.memory.try_resize(length + overhead).then_some(()).ok_or_else(too_many_requests)
     }
 }
 
-fn damaged(error: io::Error) -> Status {
+fn corrupt(error: io::Error) -> Status {
     Status::new(Code::Internal, format!("the request cannot be decompressed: {error}"))
 }
 
@@ -88,8 +88,8 @@ mod tests {
         encoder.finish().unwrap()
     }
 
-    fn gunzip(input: &[u8], most_bytes: usize) -> Result<Bytes, Code> {
-        let mut gunzip = Gunzip::new(most_bytes, Share::none());
+    fn gunzip(input: &[u8], max_bytes: usize) -> Result<Bytes, Code> {
+        let mut gunzip = Gunzip::new(max_bytes, Share::none());
         loop {
             if let Some(message) = gunzip.step(input).map_err(|status| status.code)? {
                 return Ok(message);

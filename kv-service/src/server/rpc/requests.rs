@@ -42,7 +42,7 @@ pub(crate) struct Requests {
     /// The bytes that have arrived, but are not decoded yet.
     rest: BytesMut,
     /// The maximum length of a request, before and after its decompression.
-    most_bytes: usize,
+    max_bytes: usize,
     arriving: Use,
     /// The progress of the first request in `rest`, if it is compressed.
     gunzip: Option<Box<Gunzip>>,
@@ -58,7 +58,7 @@ impl Requests {
             reserved: api.client.memory.charge(api.arriving, 0),
             expected: None,
             rest: BytesMut::new(),
-            most_bytes: api.service.parts().request_limits.message_bytes(),
+            max_bytes: api.service.parts().request_limits.message_bytes(),
             arriving: api.arriving,
             gunzip: None,
             is_over: false,
@@ -78,7 +78,7 @@ impl Requests {
                 self.body.poll_data(&mut Context::from_waker(Waker::noop()))?
         {
             // Most requests have arrived completely when their handler starts.
-            if is_one_plain(&data, self.most_bytes)
+            if is_one_plain(&data, self.max_bytes)
                 && let Some(share) = self.account.try_take(Use::Running, running_bytes(data.len()))
             {
                 data.advance(PREFIX_BYTES);
@@ -131,7 +131,7 @@ impl Requests {
 
     /// Reads the next gRPC message. After its length prefix, it must make progress in each [`PARTIAL_MESSAGE_TIMEOUT`].
     async fn next_message(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
-        let Some(length) = announced(&self.rest, self.most_bytes)? else { return Ok(None) };
+        let Some(length) = announced(&self.rest, self.max_bytes)? else { return Ok(None) };
         while self.rest.len() < length {
             let goal = length.min(self.rest.len() + MIN_MESSAGE_PROGRESS_BYTES);
             let part = async {
@@ -166,7 +166,7 @@ impl Requests {
                 }
             } else {
                 self.gunzip =
-                    Some(Box::new(Gunzip::new(self.most_bytes, self.account.charge(self.arriving, 0))));
+                    Some(Box::new(Gunzip::new(self.max_bytes, self.account.charge(self.arriving, 0))));
             }
             leave_consensus_thread().await;
         }
@@ -217,14 +217,14 @@ impl Requests {
 
     async fn text(&mut self) -> Result<(Bytes, Share), Status> {
         let announced = self.body.length().map(|exact| exact as usize);
-        let length = announced.unwrap_or(self.most_bytes);
-        if length > self.most_bytes {
-            return Err(too_long(length, self.most_bytes));
+        let length = announced.unwrap_or(self.max_bytes);
+        if length > self.max_bytes {
+            return Err(too_long(length, self.max_bytes));
         }
         while let Some(data) = self.data().await? {
             self.append(&data)?;
-            if self.rest.len() > self.most_bytes {
-                return Err(too_long(self.rest.len(), self.most_bytes));
+            if self.rest.len() > self.max_bytes {
+                return Err(too_long(self.rest.len(), self.max_bytes));
             }
             if self.rest.len() > MAX_UNRESERVED_REQUEST_BYTES {
                 self.expect(announced.unwrap_or(DEFAULT_EXPECTED_REQUEST_BYTES)).await;

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::framing::Encoding;
 use super::status::{Code, Status, add_result};
-use crate::limits::{COPY_CHECK_INTERVAL, MAX_UNREAD_BYTES, UNREAD_ANSWER_TIMEOUT};
+use crate::limits::{COPY_CHECK_INTERVAL, MAX_UNREAD_BYTES, UNREAD_RESPONSE_TIMEOUT};
 use crate::service::{Backpressure, Share};
 use crate::store::Held;
 use crate::tasks::workers::Workers;
@@ -48,7 +48,7 @@ pub(crate) type Handler = Pin<Box<dyn Future<Output = Result<(), Status>> + Send
 /// A handler, with the answers that the connection has not sent yet.
 pub(crate) struct Stream {
     handler: Option<Handler>,
-    answers: Answers,
+    answers: ResponseSender,
     /// The gRPC trailers or the interruption, which follow the last answer. `None` until the handler has ended.
     ending: Option<Result<HeaderMap, Interrupted>>,
     /// The HTTP status of a JSON stream that has failed with no answer waiting.
@@ -59,7 +59,7 @@ pub(crate) struct Stream {
 /// Collects the answers of a stream until the connection sends them. All clones add answers to the
 /// same stream.
 #[derive(Clone)]
-pub(crate) struct Answers(Arc<Buffer>);
+pub(crate) struct ResponseSender(Arc<Buffer>);
 
 struct Buffer {
     encoding: Encoding,
@@ -115,7 +115,7 @@ pub(crate) async fn unless_too_large<T>(
     ))
 }
 
-impl Answers {
+impl ResponseSender {
     pub(crate) fn new(encoding: Encoding, backpressure: Backpressure) -> Self {
         Self(Arc::new(Buffer { encoding, backpressure, state: Mutex::default() }))
     }
@@ -170,7 +170,7 @@ impl Answers {
     pub(crate) async fn ready_or_stalled(&self, bytes: usize) -> Result<(), Status> {
         loop {
             let before = self.state().progress;
-            if timeout(UNREAD_ANSWER_TIMEOUT, self.ready(bytes)).await.is_ok() {
+            if timeout(UNREAD_RESPONSE_TIMEOUT, self.ready(bytes)).await.is_ok() {
                 return Ok(());
             }
             if self.state().progress == before {
@@ -234,7 +234,7 @@ impl Drop for Buffer {
 }
 
 impl Stream {
-    pub(crate) fn new(handler: Handler, answers: Answers, _memory: Share) -> Self {
+    pub(crate) fn new(handler: Handler, answers: ResponseSender, _memory: Share) -> Self {
         Self { handler: Some(handler), answers, ending: None, failure: None, _memory }
     }
 
@@ -341,7 +341,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_handler_releases_its_data_although_its_stream_is_never_polled() {
-        let (answers, data) = (Answers::new(Encoding::Grpc, Backpressure::default()), Arc::new([0; 1 << 16]));
+        let (answers, data) =
+            (ResponseSender::new(Encoding::Grpc, Backpressure::default()), Arc::new([0; 1 << 16]));
         let kept = Arc::downgrade(&data);
         let stream = in_task(&Workers::default(), async move {
             loop {
@@ -349,28 +350,28 @@ mod tests {
                 answers.send_part(&data[..]);
             }
         });
-        tokio::time::sleep(2 * UNREAD_ANSWER_TIMEOUT).await;
+        tokio::time::sleep(2 * UNREAD_RESPONSE_TIMEOUT).await;
         assert_eq!(kept.strong_count(), 0);
         assert_eq!(stream.await.unwrap_err().code, Code::DeadlineExceeded);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_needs_longer_than_the_timeout_for_one_page_is_not_stalled() {
-        let answers = Answers::new(Encoding::Grpc, Backpressure::default());
+        let answers = ResponseSender::new(Encoding::Grpc, Backpressure::default());
         answers.send_part(vec![0; 1 << 20]);
         let reading = async {
             while let Some(_piece) = answers.take() {
-                tokio::time::sleep(UNREAD_ANSWER_TIMEOUT / 2).await;
+                tokio::time::sleep(UNREAD_RESPONSE_TIMEOUT / 2).await;
             }
         };
         let began = tokio::time::Instant::now();
         assert!(tokio::join!(answers.ready_or_stalled(0), reading).0.is_ok());
-        assert!(began.elapsed() > 4 * UNREAD_ANSWER_TIMEOUT);
+        assert!(began.elapsed() > 4 * UNREAD_RESPONSE_TIMEOUT);
     }
 
     #[test]
     fn each_json_message_has_its_own_frame() {
-        let answers = Answers::new(Encoding::Json, Backpressure::default());
+        let answers = ResponseSender::new(Encoding::Json, Backpressure::default());
         answers.send(&1_u32);
         answers.send(&2_u32);
         assert_eq!(answers.take().unwrap(), "{\"result\":1}\n");

@@ -74,7 +74,7 @@ impl Account {
 
     /// The memory that is released only when the client sends or reads.
     fn waiting_for_client(&self) -> usize {
-        self.incomplete_requests() + self.held(&[Use::Answers])
+        self.incomplete_requests() + self.held(&[Use::Unread])
     }
 
     fn incomplete_requests(&self) -> usize {
@@ -207,15 +207,15 @@ impl Budget {
                 let held = held.min(account.waiting_for_client());
                 let hoarded =
                     held.saturating_sub(account.transferred.load(Relaxed).wrapping_sub(transferred));
-                let for_open = account.lacks_for_open.take();
-                let lack = account.lacks_for_calls.take().into_iter().chain(for_open).min();
+                let for_open = account.open_shortfall.take();
+                let lack = account.call_shortfall.take().into_iter().chain(for_open).min();
                 if lack.is_some() && held > MAX_SMALL_CONNECTION_BYTES {
                     at_own_limit.push(Arc::clone(&account));
                 }
                 calls.push(Usage { account: Arc::clone(&account), hoarded, lack });
                 open.push(Usage { hoarded: account.held(&[Use::Open]), account, lack: for_open });
             }
-            let [left_for_calls, left_for_open] = self.left_lacking.each_ref().map(Shortfall::take);
+            let [left_for_calls, left_for_open] = self.closed_shortfalls.each_ref().map(Shortfall::take);
             let left = left_for_calls.into_iter().chain(left_for_open).min();
             self.evict(calls, GUARANTEED_CONNECTION_BYTES, left, Account::release);
             // This comes second. A connection that has just ended its streams could not release `hoarded` again.

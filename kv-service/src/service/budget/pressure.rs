@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
-use super::{Account, Budget, Patience, Use};
+use super::{Account, Budget, OnShortage, Use};
 use crate::limits::{
     MAX_SHORT_RESERVATION_BYTES, MAX_SMALL_CONNECTION_BYTES, MIN_CONNECTIONS_WITHOUT_MEMORY,
 };
@@ -41,7 +41,7 @@ impl Clients for Budget {
         // The other uses are reservations, or can stay indefinitely.
         let requests = self.used.sum(&[Use::Arriving, Use::Running]);
         // The encoding of an answer leaves buffers of about its own size.
-        (requests + 2 * self.used.sum(&[Use::Pages, Use::Encoding, Use::Answers])) as u64
+        (requests + 2 * self.used.sum(&[Use::Pages, Use::Encoding, Use::Unread])) as u64
     }
 
     fn connections(&self) -> u64 {
@@ -77,7 +77,7 @@ impl Clients for Budget {
 
     fn release_hoarded(&self) {
         // Only clients that hold as much as the node has left for them can be the cause.
-        if self.left_lacking[0].note(self.available() / 2) {
+        if self.closed_shortfalls[0].note(self.available() / 2) {
             self.shortage.notify_one();
         }
     }
@@ -99,20 +99,25 @@ impl Account {
     }
 
     /// Returns the bytes that the node lacks to give the account `bytes` more.
-    pub(super) fn missing_under_pressure(&self, purpose: Use, bytes: usize, patience: Patience) -> usize {
+    pub(super) fn missing_under_pressure(
+        &self,
+        purpose: Use,
+        bytes: usize,
+        on_shortage: OnShortage,
+    ) -> usize {
         if !self.is_under_pressure() {
             return 0;
         }
         let is_short = bytes <= MAX_SHORT_RESERVATION_BYTES;
         let kind: &[Use] = match purpose {
             Use::Open => &[Use::Open],
-            _ if patience == Patience::Fails || is_short => {
+            _ if on_shortage == OnShortage::Fail || is_short => {
                 return if self.budget.is_exhausted() { bytes } else { 0 };
             }
             Use::Arriving | Use::Anonymous | Use::Expected | Use::Running => {
                 &[Use::Anonymous, Use::Expected, Use::Running]
             }
-            Use::Results | Use::Encoding | Use::Answers => Use::RESPONSES,
+            Use::Results | Use::Encoding | Use::Unread => Use::RESPONSES,
             Use::Pages => &[Use::Pages],
         };
         let used = self.budget.used.sum(kind);
@@ -137,7 +142,7 @@ mod tests {
         let (busy, other) = (budget.open_account(), budget.open_account());
         budget.limit_to(16 << 20, false);
         let _alone = busy.try_take(Use::Expected, 10 * MIB).unwrap();
-        assert!(!other.admits(Use::Expected, MIB) && other.admits(Use::Answers, MIB));
+        assert!(!other.admits(Use::Expected, MIB) && other.admits(Use::Unread, MIB));
         assert!(busy.admits(Use::Running, 1024) && busy.admits(Use::Open, MIB));
         assert!(busy.try_take_now(Use::Arriving, MIB).is_some());
         budget.limit_to(16 << 20, true);

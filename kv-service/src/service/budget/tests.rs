@@ -30,7 +30,7 @@ fn is_evicted(account: &Account) -> bool {
 #[test]
 fn one_connection_gets_at_most_half_and_many_stay_within_the_budget() {
     for purpose in
-        [Use::Arriving, Use::Running, Use::Results, Use::Pages, Use::Encoding, Use::Answers, Use::Open]
+        [Use::Arriving, Use::Running, Use::Results, Use::Pages, Use::Encoding, Use::Unread, Use::Open]
     {
         let budget = Budget::new(64 * MIB);
         let first = greedy(&budget, purpose, 64 << 10);
@@ -53,7 +53,7 @@ fn clients_without_a_login_leave_memory_for_the_others() {
 
 #[tokio::test(start_paused = true)]
 async fn the_largest_hoarder_is_closed_for_a_client_that_has_left_after_a_refusal() {
-    for purpose in [Use::Arriving, Use::Answers, Use::Open] {
+    for purpose in [Use::Arriving, Use::Unread, Use::Open] {
         let budget = Budget::new(64 * MIB);
         tokio::spawn(Arc::clone(&budget).evict_hoarders());
         let [large, small] = [(); 2].map(|()| connect(&budget));
@@ -73,7 +73,7 @@ async fn a_connection_at_its_own_limit_gets_no_slow_reader_closed() {
         let budget = Budget::new(256 * MIB);
         tokio::spawn(Arc::clone(&budget).evict_hoarders());
         let slow = connect(&budget);
-        let _unread = slow.charge(Use::Answers, 4 * MIB);
+        let _unread = slow.charge(Use::Unread, 4 * MIB);
         let at_limit = greedy(&budget, purpose, 1 << 10);
         sleep(Duration::from_secs(5)).await;
         assert!(!at_limit.0.admits(purpose, MIB));
@@ -90,8 +90,8 @@ async fn many_small_hoarders_are_closed_for_an_answer_to_a_connection_with_many_
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
     let watching = connect(&budget);
     let _watches = watching.charge(Use::Open, 50 * MIB);
-    let _unread: Vec<_> = (0..206).map(|_| connect(&budget).charge(Use::Answers, MIB)).collect();
-    assert!(!watching.admits(Use::Answers, 3 * MIB));
+    let _unread: Vec<_> = (0..206).map(|_| connect(&budget).charge(Use::Unread, MIB)).collect();
+    assert!(!watching.admits(Use::Unread, 3 * MIB));
     sleep(Duration::from_secs(5)).await;
     assert_eq!((is_evicted(&watching), budget.evictions()), (false, 80));
 }
@@ -100,7 +100,7 @@ async fn many_small_hoarders_are_closed_for_an_answer_to_a_connection_with_many_
 async fn hoarders_are_closed_for_one_answer_that_is_longer_than_all_of_theirs() {
     let budget = Budget::new(256 * MIB);
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
-    let _unread: Vec<_> = (0..25).map(|_| connect(&budget).charge(Use::Answers, 4 * MIB)).collect();
+    let _unread: Vec<_> = (0..25).map(|_| connect(&budget).charge(Use::Unread, 4 * MIB)).collect();
     assert!(!budget.open_account().admits(Use::Results, 160 * MIB));
     sleep(Duration::from_secs(5)).await;
     assert_eq!(budget.evictions(), 20);
@@ -110,7 +110,7 @@ async fn hoarders_are_closed_for_one_answer_that_is_longer_than_all_of_theirs() 
 fn collected_pages_leave_memory_for_the_next_page() {
     for mebibytes in 16..32 {
         let (account, _pages) = greedy(&Budget::new(mebibytes * MIB), Use::Pages, 3 * MIB);
-        assert!(account.admits(Use::Answers, MIB), "{mebibytes}");
+        assert!(account.admits(Use::Unread, MIB), "{mebibytes}");
     }
 }
 
@@ -120,9 +120,9 @@ async fn busy_clients_and_those_that_wait_for_the_node_stay_connected() {
     tokio::spawn(Arc::clone(&budget).evict_hoarders());
     let [busy, waiting, watching, other] = [(); 4].map(|()| connect(&budget));
     let _shares = [waiting.charge(Use::Running, 50 * MIB), watching.charge(Use::Open, 30 * MIB)];
-    let taking = tokio::spawn(async move { other.take(Use::Answers, MIB).await });
+    let taking = tokio::spawn(async move { other.take(Use::Unread, MIB).await });
     for _ in 0..20 {
-        let _answers = busy.charge(Use::Answers, 50 * MIB);
+        let _answers = busy.charge(Use::Unread, 50 * MIB);
         sleep(Duration::from_millis(300)).await;
         busy.note_transfer(20 * MIB);
     }
@@ -141,7 +141,7 @@ async fn a_client_is_not_evicted_while_the_node_encodes_its_response() {
     let stream = crate::service::Backpressure::new(Arc::clone(&reader));
     let reserved = stream.try_reserve(2 * MIB).unwrap();
     let other = budget.open_account();
-    let waiting = tokio::spawn(async move { other.take(Use::Answers, MIB).await });
+    let waiting = tokio::spawn(async move { other.take(Use::Unread, MIB).await });
     sleep(Duration::from_secs(5)).await;
     assert!(!waiting.is_finished(), "the reservation uses the memory");
     assert_eq!(budget.evictions(), 0);
@@ -159,15 +159,15 @@ fn shortage(purpose: Use) -> (Arc<Budget>, Arc<Account>, Share) {
     let account = budget.open_account();
     let share = account.charge(purpose, 120 * MIB);
     let other = budget.open_account();
-    tokio::spawn(async move { other.take(Use::Answers, MIB).await });
+    tokio::spawn(async move { other.take(Use::Unread, MIB).await });
     (budget, account, share)
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_is_not_evicted_because_the_node_has_not_run_its_connection() {
-    for purpose in [Use::Arriving, Use::Answers] {
+    for purpose in [Use::Arriving, Use::Unread] {
         let (budget, account, _share) = shortage(purpose);
-        account.set_socket_full(purpose == Use::Answers);
+        account.set_socket_full(purpose == Use::Unread);
         sleep(Duration::from_millis(2500)).await;
         account.note_transfer(64 << 10);
         assert!(!is_evicted(&account), "the client has sent or read in the meantime");
@@ -181,7 +181,7 @@ async fn a_client_is_not_evicted_because_the_node_has_not_run_its_connection() {
 
 #[tokio::test(start_paused = true)]
 async fn a_socket_that_turns_out_to_be_ready_just_after_the_interval_stays_open() {
-    let (budget, account, _share) = shortage(Use::Answers);
+    let (budget, account, _share) = shortage(Use::Unread);
     account.set_socket_full(true);
     sleep(EVICTION_INTERVAL + Duration::from_millis(5)).await;
     assert!(!is_evicted(&account));
@@ -192,7 +192,7 @@ async fn a_socket_that_turns_out_to_be_ready_just_after_the_interval_stays_open(
 
 #[tokio::test(start_paused = true)]
 async fn a_client_is_not_evicted_for_a_result_that_the_node_has_not_tried_to_send() {
-    let (budget, account, _result) = shortage(Use::Answers);
+    let (budget, account, _result) = shortage(Use::Unread);
     sleep(Duration::from_millis(2500)).await;
     assert!(!is_evicted(&account));
 
@@ -203,7 +203,7 @@ async fn a_client_is_not_evicted_for_a_result_that_the_node_has_not_tried_to_sen
 
 #[tokio::test(start_paused = true)]
 async fn a_connection_with_streams_tries_its_socket_before_it_gives_up() {
-    let (budget, account, _share) = shortage(Use::Answers);
+    let (budget, account, _share) = shortage(Use::Unread);
     let mut needed = Box::pin(account.memory_is_needed());
     assert!((&mut needed).now_or_never().is_none());
     sleep(Duration::from_millis(1500)).await;
@@ -221,7 +221,7 @@ async fn a_connection_with_streams_tries_its_socket_before_it_gives_up() {
 #[tokio::test(start_paused = true)]
 async fn a_spared_connection_does_not_shield_a_smaller_hoarder() {
     for has_streams in [false, true] {
-        let (budget, spared, _result) = shortage(Use::Answers);
+        let (budget, spared, _result) = shortage(Use::Unread);
         tokio::spawn(async move {
             if !has_streams {
                 return spared.evicted().await;
@@ -232,7 +232,7 @@ async fn a_spared_connection_does_not_shield_a_smaller_hoarder() {
             }
         });
         let stalled = connect(&budget);
-        let _unread = stalled.charge(Use::Answers, 8 * MIB);
+        let _unread = stalled.charge(Use::Unread, 8 * MIB);
         sleep(Duration::from_secs(5)).await;
         assert_eq!((is_evicted(&stalled), budget.evictions()), (true, 1), "streams: {has_streams}");
     }
@@ -294,8 +294,8 @@ fn the_long_requests_of_a_connection_leave_memory_for_its_short_calls_and_answer
 
 #[tokio::test(start_paused = true)]
 async fn a_suspended_waiter_does_not_block_its_connection() {
-    let (account, shares) = greedy(&Budget::new(64 * MIB), Use::Answers, MIB);
-    let [mut suspended, mut other] = [(); 2].map(|()| Box::pin(account.take(Use::Answers, MIB)));
+    let (account, shares) = greedy(&Budget::new(64 * MIB), Use::Unread, MIB);
+    let [mut suspended, mut other] = [(); 2].map(|()| Box::pin(account.take(Use::Unread, MIB)));
     assert!((&mut suspended).now_or_never().is_none() && (&mut other).now_or_never().is_none());
     drop(shares);
     assert!(timeout(Duration::from_secs(5), other).await.is_ok());
@@ -317,10 +317,10 @@ fn connections_with_a_backlog_of_reads_leave_memory_for_a_single_read() {
     for _ in 0..100 {
         let account = budget.open_account();
         let _backlog = [account.retry_read(), account.retry_read()];
-        unread.extend((0..2).filter_map(|_| account.try_take(Use::Answers, MIB)));
+        unread.extend((0..2).filter_map(|_| account.try_take(Use::Unread, MIB)));
     }
     assert!((50..200).contains(&unread.len()));
     let quiet = budget.open_account();
     let _read = quiet.retry_read();
-    assert!(quiet.admits(Use::Answers, MIB));
+    assert!(quiet.admits(Use::Unread, MIB));
 }

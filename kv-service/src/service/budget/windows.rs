@@ -24,7 +24,7 @@ impl WindowGrant {
     pub(crate) fn is_covered(&self) -> bool {
         let budget = &self.0.budget;
         let granted = budget.granted.load(Relaxed);
-        let for_requests = budget.request_bytes.min(budget.most_per_use());
+        let for_requests = budget.request_bytes.min(budget.max_per_use());
         !self.0.is_under_pressure()
             && granted + budget.used.sum(Use::REQUESTS) <= for_requests / 2
             && granted <= budget.total().saturating_sub(budget.used()) / 2

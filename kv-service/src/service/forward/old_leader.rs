@@ -15,9 +15,9 @@ use crate::service::{Service, own_credentials};
 
 /// The client that forwards requests to an old leader.
 #[derive(Default)]
-pub(in crate::service) struct OldLeader(Mutex<Option<Others>>);
+pub(in crate::service) struct OldLeader(Mutex<Option<CachedClient>>);
 
-struct Others {
+struct CachedClient {
     client: Client,
     /// The configuration from which `client` got the addresses of the members.
     members: Arc<Configuration>,
@@ -63,7 +63,7 @@ impl Service {
         let connector = Arc::clone(&self.parts.connector);
         let options = Options { credentials: credentials.clone(), ..Options::default() };
         let client = Client::with_connector(others, options, connector).ok()?;
-        *leader = Some(Others { client: client.clone(), members: configuration, credentials });
+        *leader = Some(CachedClient { client: client.clone(), members: configuration, credentials });
         Some(client)
     }
 }

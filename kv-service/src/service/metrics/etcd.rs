@@ -12,24 +12,20 @@ use super::{Kind, Page};
 impl Page {
     pub(super) fn identity(&self, to: &mut Writer<'_>) -> fmt::Result {
         let (version, own) = (self.etcd_version, hexadecimal(&self.status.node_id));
-        to.facts(
-            "etcd_server_version",
-            "Version that the etcd API reports",
-            [[("server_version", version)]],
-        )?;
+        to.info("etcd_server_version", "Version that the etcd API reports", [[("server_version", version)]])?;
         let minor = version.rsplit_once('.').map_or(version, |(minor, _patch)| minor);
-        to.facts(
+        to.info(
             "etcd_cluster_version",
             "Major and minor version that the etcd API reports",
             [[("cluster_version", minor)]],
         )?;
-        to.facts("etcd_server_id", "Node ID", [[("server_id", own)]])?;
+        to.info("etcd_server_id", "Node ID", [[("server_id", own)]])?;
         let members = self.status.members.iter().map(|member| hexadecimal(&member.node_id));
         let pair = |remote| [("Local", own), ("Remote", remote)];
-        to.facts("etcd_network_known_peers", "All members, including this node", members.map(pair))?;
+        to.info("etcd_network_known_peers", "All members, including this node", members.map(pair))?;
         let connected: Vec<_> = self.connected.iter().map(|id| format!("{:x}", id.get())).collect();
         let connected = connected.iter().map(|remote| [("Local", own), ("Remote", remote.as_str())]);
-        to.facts("etcd_network_active_peers", "Members connected to this node", connected)?;
+        to.info("etcd_network_active_peers", "Members connected to this node", connected)?;
         to.gauge("etcd_debugging_auth_revision", "Revision of the users and roles", self.access_revision)
     }
 
@@ -69,7 +65,7 @@ impl Page {
         )
     }
 
-    pub(super) fn troubles(&self, to: &mut Writer<'_>) -> fmt::Result {
+    pub(super) fn failures(&self, to: &mut Writer<'_>) -> fmt::Result {
         let (requests, node) = (&self.requests, self.node.metrics());
         // OpenMetrics allows no counter without the suffix `_total`.
         to.gauge(

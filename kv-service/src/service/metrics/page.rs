@@ -309,7 +309,7 @@ impl Collector for Page {
         self.grpc_calls.write(to)?;
         self.identity(to)?;
         self.operations(to)?;
-        self.troubles(to)?;
+        self.failures(to)?;
         self.process(to)
     }
 }

@@ -35,7 +35,7 @@ impl Writer<'_> {
     }
 
     /// Writes the gauge 1 for each set of labels.
-    pub(super) fn facts<'a, const N: usize>(
+    pub(super) fn info<'a, const N: usize>(
         &mut self,
         name: &str,
         help: &str,

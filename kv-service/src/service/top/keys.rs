@@ -8,7 +8,7 @@ use crate::limits::top::MAX_PREFIX_BYTES;
 
 /// The main key or range of a request: that of its first write, or else that of its first read. It has no values.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::service) struct Touched {
+pub(in crate::service) struct RequestKeys {
     pub(super) start: Prefix,
     /// `None` for a single key.
     end: Option<Prefix>,
@@ -18,7 +18,7 @@ pub(in crate::service) struct Touched {
     pub(super) bytes: u32,
 }
 
-impl Touched {
+impl RequestKeys {
     pub(in crate::service) fn of_keys(keys: Keys<'_>) -> Self {
         let end = if let Keys::Range(range) = keys { Some(Prefix::new(range.end)) } else { None };
         Self { start: Prefix::new(start(keys)), end, writes: 0, bytes: 0 }
@@ -93,15 +93,15 @@ mod tests {
         let nested = Operation::Transaction(Transaction::of(Operation::put(b"b", b"")));
         let both =
             Transaction::of(Operation::put(b"a", b"123")).then(nested).or_else(Operation::put(b"c", b""));
-        let touched = Touched::of_transaction(&both).unwrap();
+        let touched = RequestKeys::of_transaction(&both).unwrap();
         assert_eq!((touched.text(), touched.writes, touched.bytes), ("\"a\"".to_owned(), 2, 4));
         let second = Transaction::default().or_else(Operation::put(b"c", b""));
-        assert_eq!(Touched::of_transaction(&second).unwrap().text(), "\"c\"");
+        assert_eq!(RequestKeys::of_transaction(&second).unwrap().text(), "\"c\"");
     }
 
     #[test]
     fn a_range_is_short_text_on_one_line() {
-        let range = Touched::of_keys(Keys::Range(KeyRange { start: b"\"\\\n\xff", end: &[b'z'; 999] }));
+        let range = RequestKeys::of_keys(Keys::Range(KeyRange { start: b"\"\\\n\xff", end: &[b'z'; 999] }));
         assert_eq!(range.text(), format!(r#""\"\\\n\xff".."{}"…"#, "z".repeat(MAX_PREFIX_BYTES)));
     }
 }

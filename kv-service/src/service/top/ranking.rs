@@ -2,17 +2,17 @@
 
 use std::cmp::Reverse;
 
-/// Keeps the `most` largest items of each measure, sorted by the first measure. So an item with few calls but many
+/// Keeps the `limit` largest items of each measure, sorted by the first measure. So an item with few calls but many
 /// bytes is not lost.
 pub(super) fn keep_largest<T, const N: usize>(
     items: &mut Vec<T>,
-    most: usize,
+    limit: usize,
     measures: impl Fn(&T) -> [u64; N],
 ) {
     let mut marked: Vec<_> = items.drain(..).map(|item| (measures(&item), false, item)).collect();
     for measure in (0..N).rev() {
         marked.sort_by_key(|(values, ..)| Reverse(values[measure]));
-        marked.iter_mut().take(most).for_each(|(values, is_kept, _)| *is_kept |= values[measure] > 0);
+        marked.iter_mut().take(limit).for_each(|(values, is_kept, _)| *is_kept |= values[measure] > 0);
     }
     items.extend(marked.into_iter().filter(|(_, is_kept, _)| *is_kept).map(|(.., item)| item));
 }

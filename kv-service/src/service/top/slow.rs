@@ -9,7 +9,7 @@ use kv_client::command::UserId;
 use kv_client::protocol::Body;
 use tokio::time::Instant;
 
-use super::keys::{Touched, quoted};
+use super::keys::{RequestKeys, quoted};
 use super::meter::Meter;
 use crate::config::ServiceConfig;
 use crate::limits::top::{MAX_SLOW_LINES_PER_BURST, SLOW_LINE_INTERVAL};
@@ -38,11 +38,11 @@ pub(in crate::service) struct SlowLog {
     threshold: Duration,
     access: SharedAccess,
     /// Only slow requests take this lock.
-    allowance: Mutex<Allowance>,
+    rate_limit: Mutex<RateLimit>,
 }
 
 #[derive(Debug)]
-struct Allowance {
+struct RateLimit {
     /// Each line moves this time forward by one interval. It must not be more than a burst ahead of the clock.
     used_until: Instant,
     omitted: u64,
@@ -50,21 +50,21 @@ struct Allowance {
 
 impl SlowLog {
     pub(in crate::service) fn new(config: &ServiceConfig, access: SharedAccess) -> Self {
-        let allowance = Mutex::new(Allowance { used_until: Instant::now(), omitted: 0 });
-        Self { threshold: config.slow_request, access, allowance }
+        let rate_limit = Mutex::new(RateLimit { used_until: Instant::now(), omitted: 0 });
+        Self { threshold: config.slow_request, access, rate_limit }
     }
 
     /// If a line is allowed, returns the number of slow requests without a line since the previous one.
     fn allow(&self, now: Instant) -> Option<u64> {
         // A panic never leaves the allowance invalid, so a poisoned lock is safe to use.
-        let mut allowance = self.allowance.lock().unwrap_or_else(PoisonError::into_inner);
-        let until = allowance.used_until.max(now) + SLOW_LINE_INTERVAL;
+        let mut rate_limit = self.rate_limit.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = rate_limit.used_until.max(now) + SLOW_LINE_INTERVAL;
         if until > now + SLOW_LINE_INTERVAL * MAX_SLOW_LINES_PER_BURST {
-            allowance.omitted += 1;
+            rate_limit.omitted += 1;
             return None;
         }
-        allowance.used_until = until;
-        Some(mem::take(&mut allowance.omitted))
+        rate_limit.used_until = until;
+        Some(mem::take(&mut rate_limit.omitted))
     }
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct Trace {
     meter: Arc<Meter>,
     user: UserId,
     kind: &'static str,
-    touched: Option<Touched>,
+    touched: Option<RequestKeys>,
     began: Instant,
     stage: Stage,
     /// The time in each stage, without the time since the request has entered the current one.
@@ -139,7 +139,7 @@ impl Trace {
 
     /// Ends the trace with the answer to its request.
     pub(crate) fn answered(&self, answered: &Answered, is_awaited: impl Fn() -> bool) {
-        if self.repeats.is_some_and(|is_change| answered.must_repeat(is_change)) && is_awaited() {
+        if self.repeats.is_some_and(|is_change| answered.must_retry(is_change)) && is_awaited() {
             return self.discard();
         }
         self.end(|| match (&answered.result, is_awaited()) {

@@ -46,14 +46,14 @@ struct Scan {
     /// The first key of the next batch.
     next: Vec<u8>,
     /// The prefixes of the current key, from the shortest to the longest.
-    open: Vec<Open>,
+    open: Vec<OpenPrefix>,
     largest: Vec<(Prefix, [u64; 2])>,
     /// A prefix that exceeds neither of these sizes is not among the largest.
-    least: [u64; 2],
+    threshold: [u64; 2],
 }
 
 #[derive(Clone, Debug)]
-struct Open {
+struct OpenPrefix {
     prefix: Prefix,
     size: [u64; 2],
     /// The size of the longer prefix with the most keys.
@@ -119,10 +119,10 @@ impl Scan {
             if let Err(at) = self.open.binary_search_by_key(&prefix.len(), |open| open.prefix.bytes().len()) {
                 // The keys of the next longer prefix also have the new one.
                 let size = self.open.get(at).map_or([0; 2], |longer| longer.size);
-                self.open.insert(at, Open { prefix: Prefix::new(prefix), size, part: [0; 2] });
+                self.open.insert(at, OpenPrefix { prefix: Prefix::new(prefix), size, part: [0; 2] });
             }
         }
-        for Open { size: [keys, bytes], .. } in &mut self.open {
+        for OpenPrefix { size: [keys, bytes], .. } in &mut self.open {
             *keys += 1;
             *bytes += (key.len() + value_bytes) as u64;
         }
@@ -130,16 +130,16 @@ impl Scan {
 
     /// Ends the longest open prefix.
     fn close(&mut self) {
-        let Some(Open { prefix, size, part }) = self.open.pop() else { return };
+        let Some(OpenPrefix { prefix, size, part }) = self.open.pop() else { return };
         if let Some(shorter) = self.open.last_mut() {
             shorter.part = shorter.part.max(size);
         }
-        if !replaces(part, size) && (size[0] > self.least[0] || size[1] > self.least[1]) {
+        if !replaces(part, size) && (size[0] > self.threshold[0] || size[1] > self.threshold[1]) {
             self.largest.push((prefix, size));
         }
         if self.largest.len() >= 8 * MAX_TOP_ROWS {
             keep_largest(&mut self.largest, MAX_TOP_ROWS, |(_, size)| *size);
-            self.least = [0, 1].map(|measure| {
+            self.threshold = [0, 1].map(|measure| {
                 let mut sizes: Vec<_> = self.largest.iter().map(|(_, size)| size[measure]).collect();
                 sizes.sort_unstable();
                 sizes[sizes.len() - MAX_TOP_ROWS]

@@ -23,7 +23,7 @@ use crate::limits::{MAX_RANGE_KEYS_PER_TURN, MAX_RANGE_PAGE_BYTES};
 use crate::server::rpc::call::{Call, Served, unexpected, until};
 use crate::server::rpc::exchange::Exchange;
 use crate::server::rpc::framing::{Encoding, prefix};
-use crate::server::rpc::responses::{Answers, Outgoing, in_task, unless_too_large};
+use crate::server::rpc::responses::{Outgoing, ResponseSender, in_task, unless_too_large};
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Use, Work};
@@ -33,7 +33,7 @@ use crate::store::{Sorted, Store};
 const MAX_GRPC_MESSAGE_BYTES: usize = u32::MAX as usize;
 
 /// A range that does not fit into one page.
-struct Long {
+struct Paged {
     api: Arc<Api>,
     store: Store,
     /// The query for the whole range, at a fixed revision.
@@ -49,21 +49,21 @@ struct Long {
 
 /// The result of a read: a complete response, or a range whose pages are read while the node sends
 /// the response.
-enum Found {
+enum RangeResult {
     Whole(RangeResponse),
-    Long(Box<Long>),
+    Paged(Box<Paged>),
 }
 
 /// Answers a `Range` call.
 pub(crate) async fn range(exchange: Exchange) -> Response<Outgoing> {
     let (api, encoding, expires) = (Arc::clone(&exchange.api), exchange.encoding, exchange.expires);
     match find(exchange).await {
-        Ok(Found::Whole(response)) => {
+        Ok(RangeResult::Whole(response)) => {
             let mut bytes = Vec::new();
             encoding.write(&response, &mut bytes);
             encoding.whole(api.client.memory.unread(bytes))
         }
-        Ok(Found::Long(long)) => encoding.stream(&api.client.memory, |answers| {
+        Ok(RangeResult::Paged(long)) => encoding.stream(&api.client.memory, |answers| {
             in_task(api.service.workers(), until(expires, long.send(encoding, answers)))
         }),
         Err(status) => encoding.failed(&status),
@@ -74,15 +74,15 @@ pub(crate) async fn range(exchange: Exchange) -> Response<Outgoing> {
 pub(crate) async fn stream(exchange: Exchange) -> Response<Outgoing> {
     let (api, encoding, expires) = (Arc::clone(&exchange.api), exchange.encoding, exchange.expires);
     match find(exchange).await {
-        Ok(Found::Whole(response)) => encoding.whole(api.client.memory.unread(chunk(response))),
-        Ok(Found::Long(long)) => encoding.stream(&api.client.memory, |answers| {
+        Ok(RangeResult::Whole(response)) => encoding.whole(api.client.memory.unread(chunk(response))),
+        Ok(RangeResult::Paged(long)) => encoding.stream(&api.client.memory, |answers| {
             in_task(api.service.workers(), until(expires, long.send_chunks(answers)))
         }),
         Err(status) => encoding.failed(&status),
     }
 }
 
-async fn find(exchange: Exchange) -> Result<Found, Status> {
+async fn find(exchange: Exchange) -> Result<RangeResult, Status> {
     let (call, request): (_, RangeRequest) = exchange.only().await?;
     call.api.note_range(&request.key);
     read(call, request).await
@@ -95,9 +95,9 @@ fn chunk(response: RangeResponse) -> Vec<u8> {
     bytes
 }
 
-async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
+async fn read(mut call: Call, request: RangeRequest) -> Result<RangeResult, Status> {
     if call.api.service.parts().profile.is_like_etcd && operation::cuts_before_sorting(&request) {
-        return Box::pin(super::range_in_transaction(call, request)).await.map(Found::Whole);
+        return Box::pin(super::range_in_transaction(call, request)).await.map(RangeResult::Whole);
     }
     let query = operation::query(&request)?;
     let consistency =
@@ -108,7 +108,7 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
         (Query::Get { .. }, Answer::Value(meta)) => {
             let found = meta.map(|meta| Record { key: request.key.clone(), value: data, meta });
             let response = operation::one(&request, found);
-            return Ok(Found::Whole(RangeResponse { header: Some(header), ..response }));
+            return Ok(RangeResult::Whole(RangeResponse { header: Some(header), ..response }));
         }
         (Query::Range(query), Answer::Page { more, total, .. }) => (query, more, total.cast_signed()),
         _ => return Err(unexpected()),
@@ -116,13 +116,13 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
     let header = Some(header);
     let head = RangeResponse { header, kvs: Vec::new(), more: false, count: total };
     if request.count_only {
-        return Ok(Found::Whole(head));
+        return Ok(RangeResult::Whole(head));
     }
     let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
     let kvs = pairs(&data)?;
     if !more || limit.is_some_and(|limit| kvs.len() >= limit) {
         let count = if query.total { total } else { kvs.len() as i64 };
-        return Ok(Found::Whole(RangeResponse { kvs, more, count, ..head }));
+        return Ok(RangeResult::Whole(RangeResponse { kvs, more, count, ..head }));
     }
     drop((kvs, data));
     // The range has several pages, so it is read again from a copy of the store. The copy may be
@@ -144,7 +144,7 @@ async fn read(mut call: Call, request: RangeRequest) -> Result<Found, Status> {
     let needs_total = mem::take(&mut query.total);
     let (limit, head) = (limit.unwrap_or(usize::MAX), RangeResponse { header, ..head });
     let api = Arc::clone(&call.api);
-    Ok(Found::Long(Box::new(Long { api, store, query, limit, needs_total, head })))
+    Ok(RangeResult::Paged(Box::new(Paged { api, store, query, limit, needs_total, head })))
 }
 
 fn pairs(page: &Bytes) -> Result<Vec<KeyValue>, Status> {
@@ -154,7 +154,7 @@ fn pairs(page: &Bytes) -> Result<Vec<KeyValue>, Status> {
     KeyValues::new(page).map(|found| found.map(pair).map_err(|_incomplete| unexpected())).collect()
 }
 
-impl Long {
+impl Paged {
     /// Reads all pages. Sets `more` and `count` in `head`, and returns the encoded length of all pages,
     /// without the head.
     fn measure(&mut self, mut pages: Pages) -> Result<usize, Status> {
@@ -176,15 +176,15 @@ impl Long {
     }
 
     /// Sends a message for each page. The last one also has the head, because Kubernetes stops reading at its limit.
-    async fn send_chunks(self: Box<Self>, answers: Answers) -> Result<(), Status> {
+    async fn send_chunks(self: Box<Self>, answers: ResponseSender) -> Result<(), Status> {
         unless_too_large(&self.store.hold(), self.send_pages(answers)).await
     }
 
-    async fn send(self: Box<Self>, encoding: Encoding, answers: Answers) -> Result<(), Status> {
+    async fn send(self: Box<Self>, encoding: Encoding, answers: ResponseSender) -> Result<(), Status> {
         unless_too_large(&self.store.hold(), self.send_whole(encoding, answers)).await
     }
 
-    async fn send_pages(self: Box<Self>, answers: Answers) -> Result<(), Status> {
+    async fn send_pages(self: Box<Self>, answers: ResponseSender) -> Result<(), Status> {
         answers.ready_or_stalled(0).await?;
         let permit = self.api.service.permit(&self.api.client, Work::LongRead).await;
         let prepare = move || {
@@ -205,7 +205,11 @@ impl Long {
         pages?.send(&answers, encode).await
     }
 
-    async fn send_whole(mut self: Box<Self>, encoding: Encoding, answers: Answers) -> Result<(), Status> {
+    async fn send_whole(
+        mut self: Box<Self>,
+        encoding: Encoding,
+        answers: ResponseSender,
+    ) -> Result<(), Status> {
         answers.ready_or_stalled(0).await?;
         let permit = self.api.service.permit(&self.api.client, Work::LongRead).await;
         let measure = move || {
@@ -242,7 +246,7 @@ const fn part(kvs: Vec<KeyValue>) -> RangeResponse {
     RangeResponse { header: None, kvs, more: false, count: 0 }
 }
 
-async fn send_json(head: &RangeResponse, pages: Pages, answers: &Answers) -> Result<(), Status> {
+async fn send_json(head: &RangeResponse, pages: Pages, answers: &ResponseSender) -> Result<(), Status> {
     let mut text = Vec::new();
     Encoding::Json.write(head, &mut text);
     text.pop();
@@ -277,14 +281,14 @@ struct Pages {
     store: Store,
     query: Arc<RangeQuery>,
     /// The position of the next page, or `None` after the last page.
-    rest: Option<Rest>,
+    rest: Option<Cursor>,
     /// The maximum number of keys on all further pages together.
     left: usize,
 }
 
 /// The keys of the range that were not read yet.
 #[derive(Clone)]
-enum Rest {
+enum Cursor {
     /// All keys that follow this one, if the range is sorted by key.
     After(Vec<u8>),
     /// The keys in any other order with their memory, and the position of the next one.
@@ -292,14 +296,14 @@ enum Rest {
 }
 
 impl Pages {
-    fn new(Long { api, store, query, limit, .. }: &Long) -> Result<Self, Status> {
+    fn new(Paged { api, store, query, limit, .. }: &Paged) -> Result<Self, Status> {
         let rest = if query.order.by == SortBy::Key {
-            Rest::After(Vec::new())
+            Cursor::After(Vec::new())
         } else {
             let sorted = store.sorted(query, *limit);
             // As an answer, the order could take the memory for which its own pages wait.
             let memory = api.reserve(Use::Open, sorted.len() * size_of::<usize>())?;
-            Rest::Sorted(Arc::new((sorted, memory)), 0)
+            Cursor::Sorted(Arc::new((sorted, memory)), 0)
         };
         Ok(Self {
             api: Arc::clone(api),
@@ -313,7 +317,7 @@ impl Pages {
     /// Reads each page only when the client can take it, so a waiting range holds no page.
     async fn send(
         mut self,
-        answers: &Answers,
+        answers: &ResponseSender,
         mut encode: impl FnMut(Vec<KeyValue>, Option<End>) -> Vec<u8>,
     ) -> Result<(), Status> {
         let mut work = Work::Read;
@@ -346,21 +350,21 @@ impl Pages {
         let limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(MAX_RANGE_KEYS_PER_TURN);
         let (kvs, rest) = match self.rest.take() {
             None => return Ok(None),
-            Some(Rest::After(after)) => {
+            Some(Cursor::After(after)) => {
                 let query = RangeQuery { after, limit, ..(*self.query).clone() };
                 let Some(page) = self.store.short_range(&query, MAX_RANGE_PAGE_BYTES, work == Work::Read)
                 else {
-                    self.rest = Some(Rest::After(query.after));
+                    self.rest = Some(Cursor::After(query.after));
                     return Ok(None);
                 };
                 let kvs = pairs(&page.records.into())?;
-                let last = kvs.last().filter(|_| page.more).map(|last| Rest::After(last.key.to_vec()));
+                let last = kvs.last().filter(|_| page.more).map(|last| Cursor::After(last.key.to_vec()));
                 (kvs, last)
             }
-            Some(Rest::Sorted(keys, at)) => {
+            Some(Cursor::Sorted(keys, at)) => {
                 let kvs = self.sorted_page(&keys.0, at, limit as usize);
                 let next = at + kvs.len();
-                (kvs, (next < keys.0.len() || keys.0.more()).then_some(Rest::Sorted(keys, next)))
+                (kvs, (next < keys.0.len() || keys.0.more()).then_some(Cursor::Sorted(keys, next)))
             }
         };
         self.left -= kvs.len();

@@ -11,7 +11,7 @@ use prost::encoding::int64;
 use crate::server::etcd::kv::key_value;
 use crate::server::rpc::call::unexpected;
 use crate::server::rpc::framing::{PREFIX_BYTES, prefix};
-use crate::server::rpc::responses::Answers;
+use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::status::Status;
 use crate::store::Encoded;
 
@@ -41,7 +41,7 @@ impl Responses {
         self.bytes.extend_from_slice(events);
     }
 
-    pub(super) fn send(self, answers: &Answers) {
+    pub(super) fn send(self, answers: &ResponseSender) {
         if !self.bytes.is_empty() {
             answers.send_part(self.bytes);
         }

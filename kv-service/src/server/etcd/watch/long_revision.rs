@@ -20,7 +20,7 @@ use crate::limits::{DECODED_COST_PER_RECORD_BYTE, JSON_EVENT_COST_BYTES, MAX_DEC
 use crate::server::rpc::Api;
 use crate::server::rpc::call::unexpected;
 use crate::server::rpc::framing::{Encoding, prefix};
-use crate::server::rpc::responses::Answers;
+use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::status::{Code, Status};
 use crate::service::{Share, Use, Work};
 use crate::store::{Events, Feed, Held};
@@ -45,7 +45,7 @@ struct Parts<'a> {
     /// The number of changes before the next part, or `None` after the last part.
     visited: Option<u64>,
     /// The stream whose client must have read the earlier parts, if the parts are sent one by one.
-    answers: Option<&'a Answers>,
+    answers: Option<&'a ResponseSender>,
     /// Whether the caller has reserved memory. Otherwise each part waits for its own.
     is_reserved: bool,
 }
@@ -108,7 +108,7 @@ impl Parts<'_> {
 }
 
 impl LongRevision {
-    fn parts<'a>(&'a self, api: &'a Api, answers: Option<&'a Answers>) -> Parts<'a> {
+    fn parts<'a>(&'a self, api: &'a Api, answers: Option<&'a ResponseSender>) -> Parts<'a> {
         Parts { long: self, api, visited: Some(0), answers, is_reserved: false }
     }
 
@@ -116,7 +116,7 @@ impl LongRevision {
     pub(super) async fn send(
         &self,
         api: &Api,
-        answers: &Answers,
+        answers: &ResponseSender,
         head: WatchResponse,
         accepts_fragments: bool,
     ) -> Result<bool, Status> {
@@ -148,7 +148,7 @@ impl LongRevision {
     async fn send_fragments(
         &self,
         api: &Api,
-        answers: &Answers,
+        answers: &ResponseSender,
         head: WatchResponse,
     ) -> Result<bool, Status> {
         let mut parts = self.parts(api, Some(answers));
@@ -165,7 +165,7 @@ impl LongRevision {
     async fn send_grpc(
         &self,
         api: &Api,
-        answers: &Answers,
+        answers: &ResponseSender,
         head: &WatchResponse,
         length: usize,
     ) -> Result<(), Status> {
@@ -184,7 +184,7 @@ impl LongRevision {
     async fn send_json(
         &self,
         api: &Api,
-        answers: &Answers,
+        answers: &ResponseSender,
         head: &WatchResponse,
         estimate: usize,
     ) -> Result<(), Status> {
@@ -224,6 +224,6 @@ impl LongRevision {
 
 /// Waits until the client has read enough. If it reads nothing for a long time, the stream ends, and releases its copy
 /// of the store. The code of the error makes the client resume its watches.
-async fn wait_for_client(answers: &Answers) -> Result<(), Status> {
+async fn wait_for_client(answers: &ResponseSender) -> Result<(), Status> {
     answers.ready_or_stalled(0).await.map_err(|status| Status { code: Code::Unavailable, ..status })
 }

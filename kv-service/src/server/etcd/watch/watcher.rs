@@ -14,7 +14,7 @@ use super::{DENIED, events};
 use crate::limits::WATCH_COST_BYTES;
 use crate::server::etcd::kv;
 use crate::server::rpc::framing::Encoding;
-use crate::server::rpc::responses::Answers;
+use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::{Api, errors};
 use crate::service::{Backpressure, Share, Use, Watching};
 use crate::store::{Encoded, Events, Feed};
@@ -35,7 +35,7 @@ pub(super) struct Watcher {
     /// The start revision if it was the compacted one, or 0. As in etcd, its events have no previous versions.
     compacted: u64,
     /// The lowest revision that a progress report may name.
-    least_report: u64,
+    min_progress_revision: u64,
     reports_progress: bool,
     /// Whether the watch has sent changes since the last call of [`idle_progress`](Self::idle_progress).
     has_sent: bool,
@@ -45,7 +45,7 @@ pub(super) struct Watcher {
 }
 
 /// The result of reading the store.
-pub(super) enum Found {
+pub(super) enum ReadOutcome {
     /// Encoded changes. Those before the new position of the watch form whole revisions. The watch reads the
     /// others again.
     Changes(Bytes),
@@ -62,7 +62,7 @@ pub(super) enum Found {
     Denied(AccessError),
 }
 
-impl Found {
+impl ReadOutcome {
     /// The encoded events that need a response.
     pub(super) fn encoded(&self) -> Option<&[u8]> {
         if let Self::Encoded(events, Some(_)) = self { Some(events) } else { None }
@@ -81,7 +81,7 @@ impl Watcher {
         let newest = feed.revision();
         // A negative start revision means the start of the history. Newer releases of etcd refuse it, and released
         // clients can rely on it.
-        let (start, least_report) = match u64::try_from(request.start_revision).unwrap_or(1) {
+        let (start, min_progress_revision) = match u64::try_from(request.start_revision).unwrap_or(1) {
             0 => (newest + 1, newest),
             start => (start, start),
         };
@@ -106,7 +106,7 @@ impl Watcher {
             registration: api.service.watches().register(feed, &query, inbox, id),
             query,
             compacted: if start == feed.oldest_revision() { start } else { 0 },
-            least_report,
+            min_progress_revision,
             reports_progress: request.progress_notify,
             has_sent: false,
             is_behind: false,
@@ -132,19 +132,19 @@ impl Watcher {
 
     /// Reads the next changes, and waits for those after them. The notifier must be paused, so that it
     /// passes no change between the two steps.
-    pub(super) fn read(&mut self, feed: &Feed, user: UserId, answers: &Answers) -> Found {
+    pub(super) fn read(&mut self, feed: &Feed, user: UserId, answers: &ResponseSender) -> ReadOutcome {
         let found = self.advance(feed, user, answers);
         self.wait();
         found
     }
 
-    fn advance(&mut self, feed: &Feed, user: UserId, answers: &Answers) -> Found {
+    fn advance(&mut self, feed: &Feed, user: UserId, answers: &ResponseSender) -> ReadOutcome {
         let backpressure = answers.backpressure();
         if let Err(error) = feed.may_watch(user, &self.query) {
-            return Found::Denied(error);
+            return ReadOutcome::Denied(error);
         }
         if !backpressure.is_ready() {
-            return Found::Blocked(0);
+            return ReadOutcome::Blocked(0);
         }
         self.query.revision = self.registration.skip_quiet(self.query.revision);
         // The events of the compacted revision differ from those that other watches get.
@@ -153,7 +153,7 @@ impl Watcher {
             return self.take(&encoded, backpressure);
         }
         let Some(Events { records, next, visited }) = feed.events(&self.query, 0, self.compacted) else {
-            return Found::Compacted { oldest: feed.oldest_watchable() };
+            return ReadOutcome::Compacted { oldest: feed.oldest_watchable() };
         };
         if next == self.query.revision && visited > 0 {
             let long = LongRevision {
@@ -163,10 +163,10 @@ impl Watcher {
                 compacted: self.compacted,
             };
             self.query.revision += 1;
-            return Found::Long(Box::new(long));
+            return ReadOutcome::Long(Box::new(long));
         }
         if !backpressure.admits(records.len()) {
-            return Found::Blocked(records.len());
+            return ReadOutcome::Blocked(records.len());
         }
         let records = backpressure.count(records);
         if let Some(Ok(encoded)) = shares.then(|| events::encode(&records, next)) {
@@ -175,20 +175,20 @@ impl Watcher {
             return self.take(&encoded, backpressure);
         }
         self.query.revision = next;
-        Found::Changes(records)
+        ReadOutcome::Changes(records)
     }
 
-    fn take(&mut self, encoded: &Encoded, backpressure: &Backpressure) -> Found {
+    fn take(&mut self, encoded: &Encoded, backpressure: &Backpressure) -> ReadOutcome {
         if !backpressure.admits(encoded.bytes.len()) {
-            return Found::Blocked(encoded.bytes.len());
+            return ReadOutcome::Blocked(encoded.bytes.len());
         }
         self.query.revision = encoded.next;
-        Found::Encoded(backpressure.count(encoded.bytes.clone()), encoded.last)
+        ReadOutcome::Encoded(backpressure.count(encoded.bytes.clone()), encoded.last)
     }
 
     /// Records that the watch has sent the changes of `revision`.
     pub(super) const fn has_sent(&mut self, revision: u64) {
-        (self.least_report, self.has_sent) = (revision, true);
+        (self.min_progress_revision, self.has_sent) = (revision, true);
     }
 
     /// The watch has sent all its changes through this revision.
@@ -197,7 +197,7 @@ impl Watcher {
     }
 
     pub(super) const fn may_report(&self, revision: u64) -> bool {
-        revision >= self.least_report
+        revision >= self.min_progress_revision
     }
 
     /// Returns the revision for a periodic progress report, if one is due.

@@ -64,7 +64,7 @@ async fn run(setup: usize, script: &[u8]) -> bool {
             SLEEP => sleep(Duration::from_millis(250) * argument.into()).await,
             FILL_MEMORY => {
                 filled.resize(budget.total() / 5 * 4 - (count << 14));
-                drop(budget.open_account().try_take(Use::Answers, 32 << 10));
+                drop(budget.open_account().try_take(Use::Unread, 32 << 10));
             }
             STOP => _ = stop.send(true),
             kind => client.send(kind, argument, stream, bytes),

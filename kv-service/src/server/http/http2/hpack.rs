@@ -153,12 +153,12 @@ impl Head {
 pub(super) struct Decoder {
     table: VecDeque<Entry>,
     bytes: usize,
-    most_bytes: usize,
+    max_bytes: usize,
 }
 
 impl Decoder {
     pub(super) const fn new() -> Self {
-        Self { table: VecDeque::new(), bytes: 0, most_bytes: TABLE_BYTES }
+        Self { table: VecDeque::new(), bytes: 0, max_bytes: TABLE_BYTES }
     }
 
     /// Decodes a block of headers. After `None`, the table is unknown, and the connection must end.
@@ -176,10 +176,10 @@ impl Decoder {
                 }
                 // A new size of the table comes before all headers. `[RFC 7541 §4.2]`
                 0x20.. if head.bytes > 0 => return None,
-                0x20.. => self.most_bytes = number(&mut block, 5).filter(|bytes| *bytes <= TABLE_BYTES)?,
+                0x20.. => self.max_bytes = number(&mut block, 5).filter(|bytes| *bytes <= TABLE_BYTES)?,
                 _ => head.add(&self.literal(&mut block, 4)?),
             }
-            while self.bytes > self.most_bytes {
+            while self.bytes > self.max_bytes {
                 self.bytes -= self.table.pop_back()?.bytes;
             }
         }

@@ -139,7 +139,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
             out.window_update(self.id, bytes as u32);
         }
         if progress != Progress::Done && matches!(self.state, State::Sending(..)) {
-            self.memory.use_for(Use::Answers);
+            self.memory.use_for(Use::Unread);
         }
         progress
     }

@@ -204,7 +204,7 @@ fn after_one_upload_the_largest_request_fits_both_windows() {
 
 #[test]
 fn windows_shrink_when_memory_gets_short_and_requests_in_transit_still_arrive() {
-    for shortage in [None, Some((Use::Running, 96 << 20)), Some((Use::Answers, 250 << 20))] {
+    for shortage in [None, Some((Use::Running, 96 << 20)), Some((Use::Unread, 250 << 20))] {
         let mut peer = Peer::within(Budget::new(256 << 20));
         peer.upload(1, STREAM_WINDOW_BYTES);
         assert_eq!(peer.new_window(), Some(GROWN_WINDOW));
