@@ -46,7 +46,8 @@ pub(crate) enum ConnectionError {
     #[error("a reply exceeded the limits of the protocol")]
     Unanswerable,
     #[error(
-        "the client holds memory that other clients need, in unread answers, incomplete requests or open streams"
+        "evicted to free memory: repair the client if it leaves responses unread, requests incomplete or many streams \
+         open; otherwise raise --request-memory, or give the node more memory"
     )]
     Evicted,
     #[error("the node has no memory for the watch of another connection")]

@@ -1,18 +1,22 @@
-//! Closes the connections that hoard memory while other connections lack it.
+//! Evicts *hoarders*: connections that sit on memory while other connections are refused.
 //!
-//! A connection *hoards* the bytes that wait for its client during a whole [`EVICTION_INTERVAL`]: unread
-//! answers and incomplete requests. The bytes that the client sends and reads meanwhile are subtracted. Open
-//! streams and watches count only if they fill half of the budget. Arrived bytes do not count while the node itself
-//! delays a request.
+//! A connection's *stalled bytes* are the unread responses and incomplete requests that wait for its client during a
+//! whole [`EVICTION_INTERVAL`], minus what the client sends and reads meanwhile. A request that the node itself delays
+//! does not count. Open streams and watches lead to eviction only if they fill half of the budget.
 //!
-//! Bytes also wait for the node, if it is paused or short of CPU time. So the connection's own task carries out the
-//! eviction, after it has tried its socket once more. It needs proof that the client is the cause: no byte moves, and
-//! the socket is full, a flow-control window is closed, or a request is incomplete.
+//! A refused reservation starts a round of three steps:
 //!
-//! A proxy puts many clients on one connection. So a connection with streams first ends those that hoard, and closes
-//! only if that releases too little.
+//! 1. The eviction task samples every connection over one interval.
+//! 2. [`policy::decide`] chooses the victims.
+//! 3. Each victim with stalled bytes tries its socket once more, because bytes also stall when the node is paused or
+//!    short of CPU time. The connection closes only if its client is at fault: no byte moved, and the socket is full, a
+//!    flow-control window is closed, or a request is incomplete. Otherwise the connection is *spared*.
+//!
+//! A proxy multiplexes many clients, so an HTTP/2 connection first ends its stalled streams, and closes only if that
+//! releases too little. Each connection logs what it closed; a spared connection logs nothing.
 
-use std::cmp::Reverse;
+mod policy;
+
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
@@ -22,12 +26,14 @@ use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use super::{Account, Budget, CountGuard, Share, Use};
-use crate::limits::eviction::{EVICTION_GRACE_TIME, EVICTION_INTERVAL, STALLED_STREAM_TIME};
-use crate::limits::{GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES};
+use policy::{Action, Refusals, Round, Sample};
 
-/// The refusals of an account since the last search for hoarders. Each one states how many bytes the hoarders must hold
-/// together to be its cause: as many as the account lacks, and as many as it holds itself. The smallest number counts.
+use super::{Account, Budget, CountGuard, Share, Use};
+use crate::limits::GUARANTEED_CONNECTION_BYTES;
+use crate::limits::eviction::{EVICTION_GRACE_TIME, EVICTION_INTERVAL, STALLED_STREAM_TIME};
+
+/// How many bytes the victims must hold together to be the cause of a refusal: what the refused account was missing, or
+/// what it holds itself, whichever is more. Keeps the minimum over all refusals since the last round.
 #[derive(Debug)]
 pub(super) struct Shortfall(AtomicUsize);
 
@@ -50,17 +56,17 @@ impl Default for Shortfall {
     }
 }
 
-/// Asks a connection to release what it hoards.
+/// The state that the eviction task shares with a connection's own task.
 #[derive(Debug, Default)]
 pub(super) struct Stalled {
     has_streams: AtomicBool,
-    /// The hoarded bytes that other connections need, or 0 if only this connection lacks memory.
-    hoarded: AtomicUsize,
+    /// The stalled bytes that other connections need, or 0 if only this connection lacks memory.
+    to_release: AtomicUsize,
     /// The total that the account had transferred at the end of the last interval.
     transferred: AtomicUsize,
-    /// Whether the socket has refused the last write.
+    /// Whether the last write would have blocked.
     is_socket_full: AtomicBool,
-    /// Whether the connection has kept its memory when it was last asked, because its client was not the cause.
+    /// See [`Sample::was_spared`].
     was_spared: AtomicBool,
     must_end: Notify,
 }
@@ -88,7 +94,7 @@ impl Account {
         arriving + self.held(&[Use::Anonymous, Use::Expected])
     }
 
-    /// Records whether the socket has refused a write.
+    /// Records whether the last write would have blocked.
     pub(crate) fn set_socket_full(&self, is_full: bool) {
         self.stalled.is_socket_full.store(is_full, Relaxed);
     }
@@ -103,7 +109,7 @@ impl Account {
     }
 
     /// Returns when the connection must call [`end_stalled_streams`](Self::end_stalled_streams). After the first call
-    /// of this method, the budget no longer closes the connection for unread answers without asking it.
+    /// of this method, the budget no longer closes the connection for unread responses without asking it.
     pub(crate) async fn memory_is_needed(&self) {
         self.stalled.has_streams.store(true, Relaxed);
         self.stalled.must_end.notified().await;
@@ -111,32 +117,32 @@ impl Account {
         yield_now().await;
     }
 
-    /// Calls `end` with the time after which a stream counts as stalled, and the bytes to release. It returns the number of
-    /// streams that it has ended, and their unread bytes.
+    /// Calls `end` with the time after which a stream counts as stalled, and the bytes to release. `end` returns the
+    /// number of streams that it ended, and their unread bytes.
     pub(crate) fn end_stalled_streams(
         &self,
         waits_for_window: bool,
         end: impl FnOnce(Duration, usize) -> (usize, usize),
     ) {
-        let hoarded = self.stalled.hoarded.swap(0, Relaxed);
-        let (streams, bytes) = match hoarded {
+        let to_release = self.stalled.to_release.swap(0, Relaxed);
+        let (streams, bytes) = match to_release {
             0 => end(STALLED_STREAM_TIME, usize::MAX),
-            // A stream stalls a little later than its answer begins to count.
-            _ => end(EVICTION_INTERVAL / 2, hoarded),
+            // A stream stalls a little later than its response begins to count.
+            _ => end(EVICTION_INTERVAL / 2, to_release),
         };
-        let is_evicted = bytes < hoarded / 2 && self.evict_if_stalled(waits_for_window);
+        let is_evicted = bytes < to_release / 2 && self.evict_if_stalled(waits_for_window);
         if !is_evicted && streams > 0 {
             self.budget.evictions.fetch_add(streams as u64, Relaxed);
             tracing::warn!(
                 streams,
                 bytes,
-                "memory is short, so a connection ends its calls with unread answers"
+                "reset streams with unread responses to free memory: repair these clients, or raise --request-memory"
             );
         }
     }
 
-    fn ask_to_end_streams(&self, hoarded: usize) {
-        self.stalled.hoarded.fetch_max(hoarded, Relaxed);
+    fn ask_to_end_streams(&self, to_release: usize) {
+        self.stalled.to_release.fetch_max(to_release, Relaxed);
         self.stalled.must_end.notify_one();
     }
 
@@ -167,110 +173,80 @@ impl Account {
             || self.incomplete_requests() > GUARANTEED_CONNECTION_BYTES
     }
 
-    /// Releases `hoarded` bytes of unread answers and incomplete requests.
-    fn release(&self, hoarded: usize) {
-        if self.stalled.has_streams.load(Relaxed) {
-            self.ask_to_end_streams(hoarded);
-        } else {
-            self.may_be_evicted.notify_one();
+    fn carry_out(&self, action: Action) {
+        match action {
+            Action::Release(bytes) => {
+                self.stalled.was_spared.store(false, Relaxed);
+                if self.stalled.has_streams.load(Relaxed) {
+                    self.ask_to_end_streams(bytes);
+                } else {
+                    self.may_be_evicted.notify_one();
+                }
+            }
+            Action::EndOwnStreams => self.ask_to_end_streams(0),
+            Action::Close => self.evict(),
+        }
+    }
+
+    fn baseline(&self) -> Baseline {
+        Baseline { transferred: self.transferred.load(Relaxed), waiting: self.waiting_for_client() }
+    }
+
+    /// Samples the interval since `start`, and resets the recorded refusals.
+    fn take_sample(&self, start: Baseline) -> Sample {
+        Sample {
+            waiting_bytes: start.waiting.min(self.waiting_for_client()),
+            transferred_bytes: self.transferred.load(Relaxed).wrapping_sub(start.transferred),
+            open_bytes: self.held(&[Use::Open]),
+            refusals: Refusals { calls: self.call_shortfall.take(), open: self.open_shortfall.take() },
+            was_spared: self.stalled.was_spared.load(Relaxed),
         }
     }
 }
 
-/// What one connection has done during a period.
-struct Usage {
-    account: Arc<Account>,
-    hoarded: usize,
-    /// See [`Shortfall`].
-    lack: Option<usize>,
+/// An account's byte counters at the start of an interval.
+#[derive(Clone, Copy, Default)]
+struct Baseline {
+    transferred: usize,
+    waiting: usize,
 }
 
 impl Budget {
-    /// Searches for hoarders whenever memory is short. Never returns.
+    /// Runs an eviction round whenever memory is short. Never returns.
     pub(crate) async fn evict_hoarders(self: Arc<Self>) {
         loop {
             self.shortage.notified().await;
-            let sample = |account: Arc<Account>| {
-                let transferred = account.transferred.load(Relaxed);
-                (account.id, (account.waiting_for_client(), transferred))
-            };
-            let before: foldhash::HashMap<_, _> = self.open_accounts().map(sample).collect();
-            sleep(EVICTION_INTERVAL).await;
-            for account in self.open_accounts() {
-                account.stalled.transferred.store(account.transferred.load(Relaxed), Relaxed);
-            }
-            sleep(EVICTION_GRACE_TIME).await;
-            let (mut calls, mut open, mut at_own_limit) = (Vec::new(), Vec::new(), Vec::new());
-            let is_mostly_open = self.used.sum(&[Use::Open]) > self.total() / 5 * 2;
-            for account in self.open_accounts() {
-                let (held, transferred) = before.get(&account.id).copied().unwrap_or_default();
-                let held = held.min(account.waiting_for_client());
-                let hoarded =
-                    held.saturating_sub(account.transferred.load(Relaxed).wrapping_sub(transferred));
-                let for_open = account.open_shortfall.take();
-                let lack = account.call_shortfall.take().into_iter().chain(for_open).min();
-                if lack.is_some() && held > MAX_SMALL_CONNECTION_BYTES {
-                    at_own_limit.push(Arc::clone(&account));
-                }
-                calls.push(Usage { account: Arc::clone(&account), hoarded, lack });
-                open.push(Usage { hoarded: account.held(&[Use::Open]), account, lack: for_open });
-            }
-            let [left_for_calls, left_for_open] = self.closed_shortfalls.each_ref().map(Shortfall::take);
-            let left = left_for_calls.into_iter().chain(left_for_open).min();
-            self.evict(calls, GUARANTEED_CONNECTION_BYTES, left, Account::release);
-            // This comes second. A connection that has just ended its streams could not release `hoarded` again.
-            at_own_limit.iter().for_each(|account| account.ask_to_end_streams(0));
-            if is_mostly_open {
-                self.evict(open, MAX_SMALL_CONNECTION_BYTES, left_for_open, |account, _| account.evict());
+            let (accounts, round) = self.sample_interval().await;
+            for (index, action) in policy::decide(&round) {
+                accounts[index].carry_out(action);
             }
         }
+    }
+
+    /// Observes the connections for one interval. Returns their accounts in the order of their samples.
+    async fn sample_interval(&self) -> (Vec<Arc<Account>>, Round) {
+        let baselines: foldhash::HashMap<_, _> =
+            self.open_accounts().map(|account| (account.id, account.baseline())).collect();
+        sleep(EVICTION_INTERVAL).await;
+        for account in self.open_accounts() {
+            account.stalled.transferred.store(account.transferred.load(Relaxed), Relaxed);
+        }
+        sleep(EVICTION_GRACE_TIME).await;
+
+        let open_bytes = self.used.sum(&[Use::Open]);
+        let accounts: Vec<_> = self.open_accounts().collect();
+        let connections = accounts
+            .iter()
+            .map(|account| account.take_sample(baselines.get(&account.id).copied().unwrap_or_default()))
+            .collect();
+        let [calls, open] = self.closed_shortfalls.each_ref().map(Shortfall::take);
+        let other_refusals = Refusals { calls, open };
+        (accounts, Round { budget_bytes: self.total(), open_bytes, other_refusals, connections })
     }
 
     pub(super) fn open_accounts(&self) -> impl Iterator<Item = Arc<Account>> + use<> {
         // Dropping an account takes the lock, so the accounts are upgraded without it.
         let accounts: Vec<Weak<Account>> = self.accounts().values().cloned().collect();
         accounts.into_iter().filter_map(|account| account.upgrade())
-    }
-
-    /// Closes the largest hoarders, until a quarter of the budget is released. A connection is closed only for another
-    /// one that hoards less than half as much, or that has left after a refusal.
-    fn evict(
-        &self,
-        mut all: Vec<Usage>,
-        tolerated: usize,
-        lack_of_closed: Option<usize>,
-        release: fn(&Account, usize),
-    ) {
-        let lacking = all.iter().filter(|usage| usage.lack.is_some()).map(|usage| usage.hoarded);
-        let Some(least) = lacking.chain(lack_of_closed.map(|_| 0)).min() else { return };
-        let least_lack = all.iter().filter_map(|usage| usage.lack).chain(lack_of_closed).min();
-        all.retain(|usage| usage.hoarded > 2 * least + tolerated);
-        if least_lack > Some(all.iter().map(|usage| usage.hoarded).sum()) {
-            return;
-        }
-        all.sort_by_key(|usage| Reverse(usage.hoarded));
-        let mut connections = 0;
-        let mut bytes = 0;
-        let mut expected_bytes = 0;
-        for Usage { account, hoarded, .. } in all {
-            if expected_bytes >= self.total() / 4 {
-                break;
-            }
-            // A spared connection will probably be spared again. Counting its bytes would shield the smaller hoarders.
-            if !account.stalled.was_spared.swap(false, Relaxed) {
-                expected_bytes += hoarded;
-            }
-            release(&account, hoarded);
-            connections += 1;
-            bytes += hoarded;
-        }
-        if connections > 0 {
-            tracing::warn!(
-                connections,
-                bytes,
-                "the memory for clients is used up, so the node closes the connections or calls that hold the most in \
-                 unread answers, incomplete requests or open streams: repair these clients, or raise --request-memory"
-            );
-        }
     }
 }

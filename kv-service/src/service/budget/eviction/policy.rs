@@ -1,0 +1,177 @@
+//! Chooses the connections that must release memory. [`decide`] is a pure function of one [`Round`] of samples.
+
+use std::cmp::Reverse;
+
+use crate::limits::{GUARANTEED_CONNECTION_BYTES, MAX_SMALL_CONNECTION_BYTES};
+
+/// The state of the budget at the end of an eviction interval.
+pub(super) struct Round {
+    pub(super) budget_bytes: usize,
+    /// The memory of all open streams and watches.
+    pub(super) open_bytes: usize,
+    /// The refusals of connections that have closed since, and of the node's memory control.
+    pub(super) other_refusals: Refusals,
+    pub(super) connections: Vec<Sample>,
+}
+
+/// What one connection did during the interval.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Sample {
+    /// The bytes of unread responses and incomplete requests, at the start or the end, whichever is less.
+    pub(super) waiting_bytes: usize,
+    /// The bytes that the client sent and read.
+    pub(super) transferred_bytes: usize,
+    /// The memory of the connection's open streams and watches.
+    pub(super) open_bytes: usize,
+    pub(super) refusals: Refusals,
+    /// Whether the connection was chosen before, but stayed open because its client was not at fault.
+    pub(super) was_spared: bool,
+}
+
+/// The [`Shortfall`](super::Shortfall) for calls and for open streams, or `None` if no such reservation was refused.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Refusals {
+    pub(super) calls: Option<usize>,
+    pub(super) open: Option<usize>,
+}
+
+impl Refusals {
+    fn smallest(self) -> Option<usize> {
+        self.calls.into_iter().chain(self.open).min()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Release this many stalled bytes for other connections, if the client is at fault.
+    Release(usize),
+    /// End long-stalled streams, because the connection itself is short of memory.
+    EndOwnStreams,
+    /// Close unconditionally, because of too many open streams and watches.
+    Close,
+}
+
+/// Returns the actions in the order of their execution, each with an index into `round.connections`.
+pub(super) fn decide(round: &Round) -> Vec<(usize, Action)> {
+    let target = round.budget_bytes / 4;
+    let mut stalled = Vec::new();
+    let mut open = Vec::new();
+    for (index, sample) in round.connections.iter().enumerate() {
+        let Sample { waiting_bytes, transferred_bytes, open_bytes, refusals, was_spared } = *sample;
+        let bytes = waiting_bytes.saturating_sub(transferred_bytes);
+        stalled.push(Candidate { index, bytes, shortfall: refusals.smallest(), was_spared });
+        open.push(Candidate { index, bytes: open_bytes, shortfall: refusals.open, was_spared });
+    }
+
+    let mut actions = Vec::new();
+    for victim in victims(stalled, round.other_refusals.smallest(), GUARANTEED_CONNECTION_BYTES, target) {
+        actions.push((victim.index, Action::Release(victim.bytes)));
+        open[victim.index].was_spared = false;
+    }
+    // This comes second: a connection that had just ended its streams would have nothing left to release, and close.
+    for (index, sample) in round.connections.iter().enumerate() {
+        if sample.refusals.smallest().is_some() && sample.waiting_bytes > MAX_SMALL_CONNECTION_BYTES {
+            actions.push((index, Action::EndOwnStreams));
+        }
+    }
+    // With the allocator's overhead, two fifths fill half of the budget.
+    if round.open_bytes > round.budget_bytes / 5 * 2 {
+        for victim in victims(open, round.other_refusals.open, MAX_SMALL_CONNECTION_BYTES, target) {
+            actions.push((victim.index, Action::Close));
+        }
+    }
+    actions
+}
+
+/// A connection's use of one kind of memory: stalled bytes, or open streams.
+struct Candidate {
+    index: usize,
+    bytes: usize,
+    shortfall: Option<usize>,
+    was_spared: bool,
+}
+
+/// Picks the largest candidates, until they are expected to release `target` bytes.
+fn victims(
+    mut candidates: Vec<Candidate>,
+    other_shortfall: Option<usize>,
+    tolerated: usize,
+    target: usize,
+) -> Vec<Candidate> {
+    let shortfalls = candidates.iter().filter_map(|candidate| candidate.shortfall);
+    let Some(shortfall) = shortfalls.chain(other_shortfall).min() else { return Vec::new() };
+
+    // A victim must hold over twice as much as some refused connection. A closed connection holds nothing.
+    let refused = candidates.iter().filter(|candidate| candidate.shortfall.is_some());
+    let smallest_refused = match other_shortfall {
+        Some(_) => 0,
+        None => refused.map(|candidate| candidate.bytes).min().unwrap_or(0),
+    };
+    candidates.retain(|candidate| candidate.bytes > 2 * smallest_refused + tolerated);
+
+    // Candidates that together hold less than the shortfall did not cause it.
+    if candidates.iter().map(|candidate| candidate.bytes).sum::<usize>() < shortfall {
+        return Vec::new();
+    }
+
+    candidates.sort_by_key(|candidate| Reverse(candidate.bytes));
+    let mut chosen = Vec::new();
+    let mut expected = 0;
+    for candidate in candidates {
+        if expected >= target {
+            break;
+        }
+        // A spared connection will probably be spared again. Counting its bytes would shield the smaller candidates.
+        if !candidate.was_spared {
+            expected += candidate.bytes;
+        }
+        chosen.push(candidate);
+    }
+    chosen
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Action::{Close, EndOwnStreams, Release};
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn only_the_connections_that_cause_a_shortage_are_chosen() {
+        let idle = Sample::default();
+        let stalled = |mib: usize| Sample { waiting_bytes: mib * MIB, ..idle };
+        let watching = |mib: usize| Sample { open_bytes: mib * MIB, ..idle };
+        let tiny = Sample { waiting_bytes: GUARANTEED_CONNECTION_BYTES, ..idle };
+        let busy = Sample { transferred_bytes: 90 * MIB, ..stalled(90) };
+        let spared = Sample { was_spared: true, ..stalled(100) };
+        let none = Refusals::default();
+        let call = Refusals { calls: Some(10 * MIB), open: None };
+        let open = Refusals { calls: None, open: Some(10 * MIB) };
+        let refused = |sample| Sample { refusals: call, ..sample };
+        let release = |index: usize, mib: usize| (index, Release(mib * MIB));
+        #[rustfmt::skip]
+        let cases = [
+            ("no refusal", none, vec![stalled(300)], vec![]),
+            ("refused neighbour", none, vec![stalled(10), refused(idle)], vec![release(0, 10)]),
+            ("too small to be the cause", call, vec![stalled(9)], vec![]),
+            ("the cause together", call, vec![stalled(4), stalled(6)], vec![release(1, 6), release(0, 4)]),
+            ("a quarter is enough", call, vec![stalled(50), stalled(100)], vec![release(1, 100)]),
+            ("guaranteed memory", call, vec![tiny; 1000], vec![]),
+            ("busy client", call, vec![busy], vec![]),
+            ("spared before", call, vec![spared, stalled(8)], vec![release(0, 100), release(1, 8)]),
+            ("twice as large", none, vec![refused(stalled(20)), stalled(40)], vec![(0, EndOwnStreams)]),
+            ("over twice", none, vec![refused(stalled(20)), stalled(41)], vec![release(1, 41), (0, EndOwnStreams)]),
+            ("release comes first", call, vec![refused(stalled(20))], vec![release(0, 20), (0, EndOwnStreams)]),
+            ("refused stream", open, vec![stalled(20)], vec![release(0, 20)]),
+            ("few watches", open, vec![watching(160)], vec![]),
+            ("many watches", open, vec![watching(61), watching(100)], vec![(1, Close)]),
+            ("many watches, refused call", call, vec![watching(200)], vec![]),
+        ];
+        for (name, other_refusals, connections, expected) in cases {
+            let open_bytes = connections.iter().map(|sample| sample.open_bytes).sum();
+            let round = Round { budget_bytes: 400 * MIB, open_bytes, other_refusals, connections };
+            assert_eq!(decide(&round), expected, "{name}");
+        }
+    }
+}
