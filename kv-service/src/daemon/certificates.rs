@@ -66,7 +66,7 @@ fn add(texts: &mut Vec<String>, errors: impl IntoIterator<Item = impl ToString>)
 }
 
 /// A flaw does not stop the start: it may concern only some callers, and the node loads a corrected file by itself.
-pub(super) fn warn_of_flaws(plan: &Plan, client: Option<&Tls>, peer: Option<&Tls>) {
+pub(super) fn warn_of_certificate_problems(plan: &Plan, client: Option<&Tls>, peer: Option<&Tls>) {
     let mut findings = CertificateFindings::default();
     findings.verify(plan, client, peer);
     for text in findings.errors.iter().chain(&findings.warnings) {

@@ -96,8 +96,8 @@ impl Node {
                 };
                 let (client, peer) =
                     bound.map_or((None, None), |ports| (Some(ports.client), Some(ports.peer)));
-                let client = Box::new(Entrance { port: client, arriving: Some(arriving) });
-                let peer = Box::new(Entrance { port: peer, arriving: None });
+                let client = Box::new(EmbeddedListener { port: client, arriving: Some(arriving) });
+                let peer = Box::new(EmbeddedListener { port: peer, arriving: None });
                 Daemon::start(&Os, config, Ports { client, peer, network }, None, workers).await
             };
             match started_daemon.await {
@@ -168,13 +168,13 @@ impl Connector for Dialer {
 }
 
 /// A listener that accepts both in-memory streams from this program and connections to a network port.
-struct Entrance {
+struct EmbeddedListener {
     port: Option<Box<dyn Listener>>,
     arriving: Option<mpsc::Receiver<DuplexStream>>,
 }
 
 #[async_trait]
-impl Listener for Entrance {
+impl Listener for EmbeddedListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         let from_inside = async {
             match &mut self.arriving {

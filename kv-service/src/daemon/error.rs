@@ -41,14 +41,14 @@ pub enum RunError {
     Ended,
 }
 
-/// Returns the message of an error, with a remedy that names the commands in `words`. `input` is the path that the
+/// Returns the message of an error, with a remedy that names the commands in `remedies`. `input` is the path that the
 /// failed command has read.
 pub(crate) fn explain(
     error: &(dyn Error + 'static),
-    words: &'static RemedyTexts,
+    remedies: &'static RemedyTexts,
     input: Option<&Path>,
 ) -> String {
-    let message = in_words(error, words);
+    let message = with_remedies(error, remedies);
     match input.filter(|path| matches!(Contents::of(path), Contents::Flat | Contents::Nested)) {
         Some(dir) if is_corruption(error) => format!("{message}. {}", salvage::advice(dir)),
         _ => message,
@@ -69,17 +69,17 @@ fn is_corruption(error: &(dyn Error + 'static)) -> bool {
         || error.downcast_ref().is_some_and(RecoverError::is_corruption)
 }
 
-fn in_words(error: &(dyn Error + 'static), words: &'static RemedyTexts) -> String {
+fn with_remedies(error: &(dyn Error + 'static), remedies: &'static RemedyTexts) -> String {
     if let Some(RunError::Start(start)) = error.downcast_ref()
         && let StartError::Folder(directory) = &**start
     {
-        return format!("cannot start: {}", directory.explain(words));
+        return format!("cannot start: {}", directory.explain(remedies));
     }
     if let Some(RecoverError::Folder(directory)) = error.downcast_ref() {
-        return directory.explain(words);
+        return directory.explain(remedies);
     }
     if let Some(BackupError::Folder(directory)) = error.downcast_ref() {
-        return directory.explain(words);
+        return directory.explain(remedies);
     }
     error.to_string()
 }

@@ -109,7 +109,7 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
         let stop = async {
             let signal = signals.next().await;
             supervisor.report(State::Stopping);
-            if let Err(error) = signals::end_at_the_next() {
+            if let Err(error) = signals::exit_on_next() {
                 tracing::warn!(%error, "cannot watch for a second signal, so it will not end the node at once");
             }
             tracing::info!("{signal}: stopping; a second signal ends the node at once");
@@ -271,11 +271,11 @@ impl<F: Fs> Daemon<F> {
             Box::pin(background::run(service.clone(), directory.fs().clone(), log_reserve, note));
         let mut daemon =
             Self { node, task, server, stopping, service, background, peers, archiver, directory };
-        daemon.await_foundation().await.map(|()| daemon)
+        daemon.await_bootstrap().await.map(|()| daemon)
     }
 
     /// Lets the first clients wait in the backlog while a lone founder waits for callers, so that they get no error.
-    async fn await_foundation(&mut self) -> Result<(), StartError> {
+    async fn await_bootstrap(&mut self) -> Result<(), StartError> {
         let service::Parts { local, profile, .. } = self.service.parts();
         if local.cluster_id.is_some() || !Introduction::of(local).lists_only_itself() {
             return Ok(());

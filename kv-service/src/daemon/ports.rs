@@ -13,7 +13,7 @@ use raft_net::connector::{Accepted, Connector, Listener, PeerConnector, TcpListe
 use raft_net::tls::{Servers, Tls, TlsConnector, TlsError, TlsListener};
 
 use super::StartError;
-use super::certificates::{load, warn_of_flaws};
+use super::certificates::{load, warn_of_certificate_problems};
 use crate::config::listen::{Plan, Port};
 use crate::config::port_zero::Socket;
 use crate::config::url::{Dials, Url};
@@ -38,14 +38,14 @@ impl Ports {
         let mut sockets = Vec::new();
         let load_if_used = |port: &Port| port.uses_tls.then(|| load(port)).transpose();
         let (client_tls, peer_tls) = (load_if_used(&plan.client)?, load_if_used(&plan.peer)?);
-        warn_of_flaws(&plan, client_tls.as_deref(), peer_tls.as_deref());
+        warn_of_certificate_problems(&plan, client_tls.as_deref(), peer_tls.as_deref());
         let network = network(&plan, peer_tls.clone(), client_tls.clone());
         let Plan { client, peer, metrics, .. } = plan;
         warn_of_plain_urls(&client);
         warn_of_plain_urls(&peer);
-        warn_of_any_client(&client);
+        warn_of_open_client_port(&client);
         if let Some(peer_tls) = &peer_tls {
-            warn_of_strangers(
+            warn_of_open_peer_port(
                 &peer,
                 client_tls.as_ref().is_some_and(|tls| peer_tls.trusts_authority_of(tls)),
             );
@@ -109,7 +109,7 @@ fn warn_of_plain_urls(port: &Port) {
 }
 
 /// Warns if TLS lets the client port look closed, and the port asks for no certificate.
-fn warn_of_any_client(client: &Port) {
+fn warn_of_open_client_port(client: &Port) {
     let is_reachable = |url: &&Url| url.is_encrypted() && !url.address().is_loopback();
     if let Some(url) = client.urls.iter().find(is_reachable)
         && client.tls.authority.is_none()
@@ -123,7 +123,7 @@ fn warn_of_any_client(client: &Port) {
 }
 
 /// Warns if the peer port cannot tell nodes from other callers.
-fn warn_of_strangers(peer: &Port, trusts_clients: bool) {
+fn warn_of_open_peer_port(peer: &Port, trusts_clients: bool) {
     if peer.tls.authority.is_none() {
         tracing::warn!(
             "the peer port has no authority, so each program that reaches it can act as a member: set --peer-ca \

@@ -39,7 +39,7 @@ impl Signals {
 ///
 /// # Errors
 /// Fails if the operating system cannot create the thread or its runtime.
-pub(super) fn end_at_the_next() -> io::Result<()> {
+pub(super) fn exit_on_next() -> io::Result<()> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let mut signals = {
         let _context = runtime.enter();

@@ -41,7 +41,7 @@ impl<F: Fs> Start<'_, F> {
                 reason: "the restore was interrupted: empty the directory, and restore again".to_owned(),
             };
             let (id, _) = found.ok_or_else(incomplete)?;
-            return seed.unite(self, local(id)).await;
+            return seed.form_cluster(self, local(id)).await;
         }
         let id = match found {
             Some((_, Some(_))) => return Ok(()),
@@ -95,7 +95,7 @@ impl<F: Fs> Start<'_, F> {
                     answers: &contacts.answers,
                     waited: Duration::ZERO,
                 }) {
-                    Decision::Wait(reason) => wait_logger.tell(reason),
+                    Decision::Wait(reason) => wait_logger.log(reason),
                     Decision::Refuse(objection) => return Err(objection.into_error(dir, words)),
                     decision => return Ok(decision),
                 }

@@ -81,7 +81,11 @@ impl Seed {
 
     /// Waits for the other nodes, and stores the cluster in the directory. A node tells its cluster to others only
     /// after the seed is removed, so it can decide again after a crash.
-    pub(super) async fn unite<F: Fs>(self, mut start: Start<'_, F>, local: Local) -> Result<(), StartError> {
+    pub(super) async fn form_cluster<F: Fs>(
+        self,
+        mut start: Start<'_, F>,
+        local: Local,
+    ) -> Result<(), StartError> {
         let directory = start.directory;
         let failed = |reason| StartError::Join { dir: directory.path().to_owned(), reason };
         let (sinks, errors) = error_sinks();

@@ -293,7 +293,7 @@ fn new_role(
         return Err(Denial::IdTaken);
     }
     match wants_learner {
-        true if max_learners.is_some_and(|most| learners.len() >= most) => Err(Denial::TooManyLearners),
+        true if max_learners.is_some_and(|max| learners.len() >= max) => Err(Denial::TooManyLearners),
         true => Ok(MemberRole::Learner),
         false => Ok(MemberRole::Promotable),
     }

@@ -73,7 +73,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: Node
         let caller = first_caller.as_ref().map(|first| (&first.caller, first.cluster_id, first.expected));
         let directory = Directory::Identified { creates_at_once, caller };
         match decide(Facts { rules, own, directory, answers: &contacts.answers, waited: began.elapsed() }) {
-            Decision::Wait(reason) => wait_logger.tell(reason),
+            Decision::Wait(reason) => wait_logger.log(reason),
             Decision::Found(configuration) => found(&node, configuration).await,
             Decision::Run(_) | Decision::Join(_) | Decision::Refuse(_) => {
                 unreachable!("the node already runs")
@@ -121,7 +121,7 @@ impl<'a> WaitLogger<'a> {
         Self { note, words, origin, began: Instant::now(), last: None }
     }
 
-    pub(crate) fn tell(&mut self, reason: Reason) {
+    pub(crate) fn log(&mut self, reason: Reason) {
         let is_switching = self.origin == Origin::Takeover && self.began.elapsed() < TAKEOVER_GRACE;
         let reason = match reason {
             Reason::Silent { address, .. } if is_switching => Reason::Asking { address },

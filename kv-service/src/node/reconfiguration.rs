@@ -96,7 +96,7 @@ async fn attempt<M: StateMachine, D>(
     let changed = node.change_members_with(changes, extra).await;
     // A refused change may be a retry whose first attempt has already removed this leader.
     if matches!(changed, Ok(_) | Err(ProposeError::Change(_))) {
-        left_if_removed(node, status.id).await;
+        await_step_down_if_removed(node, status.id).await;
     }
     Ok(changed?)
 }
@@ -119,7 +119,7 @@ fn check_quorum<D>(
 
 /// If this node is the leader but no longer a voter, waits until it has transferred leadership and stepped down.
 /// Otherwise the operator could get the answer and stop the node before the transfer, which would force an election.
-async fn left_if_removed<M: StateMachine>(node: &NodeHandle<M>, id: NodeId) {
+async fn await_step_down_if_removed<M: StateMachine>(node: &NodeHandle<M>, id: NodeId) {
     let has_left = |seen: &Observation| {
         seen.role != RoleName::Leader
             || seen.configuration.as_ref().is_none_or(|members| members.quorum().contains(id))

@@ -123,21 +123,21 @@ pub(super) async fn ask_others(
     let old_cluster = report.old_cluster.map(|old| old.to_string());
     let mut answering = Vec::new();
     while let Some(Ok(answered)) = asking.join_next().await {
-        let Some(told) = answered? else { continue };
-        judge(&told.report.status, report).map_or(Ok(()), Err)?;
-        if told.report.status.cluster_id == old_cluster {
-            answering.push(told);
+        let Some(other) = answered? else { continue };
+        judge(&other.report.status, report).map_or(Ok(()), Err)?;
+        if other.report.status.cluster_id == old_cluster {
+            answering.push(other);
         }
     }
     let alive = configuration.and_then(|members| majority(members, report, &answering));
-    alive.or_else(|| answering.iter().find_map(|told| newer_log(told, report))).map_or(Ok(()), Err)
+    alive.or_else(|| answering.iter().find_map(|other| newer_log(other, report))).map_or(Ok(()), Err)
 }
 
 /// Whether the voters that answer could elect a leader, together with this node.
 fn majority(members: &Configuration, report: &Report, answering: &[StatusMessage]) -> Option<Alive> {
     let votes = |id: NodeId| {
         id == report.survivor.id
-            || answering.iter().any(|told| told.report.status.node_id == id.to_string() && told.can_vote())
+            || answering.iter().any(|other| other.report.status.node_id == id.to_string() && other.can_vote())
     };
     let voters =
         members.members().iter().filter(|member| members.quorum().contains(member.id) && votes(member.id));
@@ -148,19 +148,19 @@ fn majority(members: &Configuration, report: &Report, answering: &[StatusMessage
 }
 
 /// Whether another voter has a usable log that is more up to date. `[Raft §5.4.1]`
-fn newer_log(told: &StatusMessage, report: &Report) -> Option<Alive> {
-    let NodeStatus { log, members, node_id, .. } = &told.report.status;
+fn newer_log(other: &StatusMessage, report: &Report) -> Option<Alive> {
+    let NodeStatus { log, members, node_id, .. } = &other.report.status;
     let is_voter = members.iter().any(|member| member.node_id == *node_id && member.voter);
-    let is_newer = match &told.fitness {
+    let is_newer = match &other.fitness {
         Some(fitness) => {
             fitness.is_usable
                 && (fitness.last_term, log.last_index) > (report.last.term.0, report.last.index.0)
         }
         // An older program does not tell the term of its last entry.
-        None => told.can_vote() && log.commit_index > report.last.index.0,
+        None => other.can_vote() && log.commit_index > report.last.index.0,
     };
     (is_voter && is_newer)
-        .then(|| Alive::NewerLog { by: label(&told.report.status), last_index: log.last_index })
+        .then(|| Alive::NewerLog { by: label(&other.report.status), last_index: log.last_index })
 }
 
 fn label(status: &NodeStatus) -> String {
@@ -214,14 +214,14 @@ fn is_silence(problem: &Problem) -> bool {
     }
 }
 
-/// Checks `told`, the status that another node has reported. Returns why it prevents the recovery, or `None`.
+/// Checks `other`, the status that another node has reported. Returns why it prevents the recovery, or `None`.
 /// The recovery can proceed if that node belongs to an unrelated cluster or to no cluster. It can also
 /// proceed if that node lists the survivor as a member and reports no leader other than the survivor.
-fn judge(told: &NodeStatus, report: &Report) -> Option<Alive> {
-    let by = label(told);
+fn judge(other: &NodeStatus, report: &Report) -> Option<Alive> {
+    let by = label(other);
     let (own, old) = (report.survivor.id.to_string(), report.old_cluster?.to_string());
-    let cluster_id = told.cluster_id.clone()?;
-    if told.ancestors.contains(&old) {
+    let cluster_id = other.cluster_id.clone()?;
+    if other.ancestors.contains(&old) {
         return Some(Alive::WentOn { by, cluster_id });
     }
     if cluster_id != old {
@@ -229,11 +229,11 @@ fn judge(told: &NodeStatus, report: &Report) -> Option<Alive> {
     }
     // The other node's member list is trusted only if its log is up to date. An old list may date
     // from before the survivor joined.
-    let is_current = told.log.commit_index >= report.last.index.0;
-    if is_current && !told.members.iter().any(|member| member.node_id == own) {
+    let is_current = other.log.commit_index >= report.last.index.0;
+    if is_current && !other.members.iter().any(|member| member.node_id == own) {
         return Some(Alive::Unlisted { by });
     }
-    let leader = told.leader_id.clone().filter(|leader| *leader != own)?;
+    let leader = other.leader_id.clone().filter(|leader| *leader != own)?;
     Some(Alive::Led { by, leader })
 }
 
@@ -270,7 +270,7 @@ mod tests {
         }
     }
 
-    fn told(commit_index: u64, members: &[&str], leader: Option<&str>) -> Option<Alive> {
+    fn verdict(commit_index: u64, members: &[&str], leader: Option<&str>) -> Option<Alive> {
         let mut status = NodeStatus { cluster_id: Some(ClusterId(7).to_string()), ..NodeStatus::default() };
         status.log.commit_index = commit_index;
         status.leader_id = leader.map(str::to_owned);
@@ -318,10 +318,10 @@ mod tests {
 
     #[test]
     fn only_a_node_with_all_entries_of_the_survivor_proves_its_removal() {
-        assert!(matches!(told(7, &["2", "3"], Some("2")), Some(Alive::Unlisted { .. })));
-        assert!(matches!(told(6, &["2", "3"], Some("2")), Some(Alive::Led { .. })));
-        assert_eq!(told(0, &[], None), None, "a new node knows no members yet");
-        assert!(matches!(told(7, &[OWN, "2"], Some("2")), Some(Alive::Led { .. })));
-        assert_eq!(told(7, &[OWN, "2"], Some(OWN)), None);
+        assert!(matches!(verdict(7, &["2", "3"], Some("2")), Some(Alive::Unlisted { .. })));
+        assert!(matches!(verdict(6, &["2", "3"], Some("2")), Some(Alive::Led { .. })));
+        assert_eq!(verdict(0, &[], None), None, "a new node knows no members yet");
+        assert!(matches!(verdict(7, &[OWN, "2"], Some("2")), Some(Alive::Led { .. })));
+        assert_eq!(verdict(7, &[OWN, "2"], Some(OWN)), None);
     }
 }

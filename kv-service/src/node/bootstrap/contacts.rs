@@ -72,12 +72,12 @@ impl Answers {
     }
 }
 
-type News = (String, Contact, Option<Reservation>);
+type Update = (String, Contact, Option<Reservation>);
 
 /// Greets some nodes until it is dropped.
 pub(crate) struct Contacts {
     pub(crate) answers: Answers,
-    news: mpsc::Receiver<News>,
+    updates: mpsc::Receiver<Update>,
     _greeters: JoinSet<()>,
 }
 
@@ -93,7 +93,7 @@ impl Contacts {
         addresses: BTreeSet<String>,
         claim: impl Fn(String) -> F + Clone + Send + 'static,
     ) -> Self {
-        let (sender, news) = mpsc::channel(addresses.len().max(1));
+        let (sender, updates) = mpsc::channel(addresses.len().max(1));
         let greet = |address: &String| {
             keep_greeting(
                 Arc::clone(connector),
@@ -105,14 +105,14 @@ impl Contacts {
         };
         let _greeters = addresses.iter().map(greet).collect();
         let contacts = addresses.into_iter().map(|address| (address, Contact::Dialing)).collect();
-        Self { answers: Answers { contacts, ..Answers::default() }, news, _greeters }
+        Self { answers: Answers { contacts, ..Answers::default() }, updates, _greeters }
     }
 
     /// Waits for the next answer, but at most for [`GREETING_PAUSE`], because decisions also depend on the time.
     /// Cancel-safe.
     pub(crate) async fn update(&mut self) {
-        let (address, contact, reservation) = match timeout(GREETING_PAUSE, self.news.recv()).await {
-            Ok(Some(news)) => news,
+        let (address, contact, reservation) = match timeout(GREETING_PAUSE, self.updates.recv()).await {
+            Ok(Some(update)) => update,
             Ok(None) => return sleep(GREETING_PAUSE).await,
             Err(_elapsed) => return,
         };
@@ -131,11 +131,11 @@ async fn keep_greeting<F: Future<Output = Option<Reservation>>>(
     local: Local,
     address: String,
     claim: impl Fn(String) -> F,
-    news: mpsc::Sender<News>,
+    updates: mpsc::Sender<Update>,
 ) {
     let own = Introduction::of(&local);
     // A send fails only while the tasks end.
-    let tell = |contact, reservation| news.send((address.clone(), contact, reservation));
+    let tell = |contact, reservation| updates.send((address.clone(), contact, reservation));
     loop {
         match Dialer::new(&*connector, &local, GREETING_TIMEOUT).greet(&address).await {
             Ok(mut greeting) => {

@@ -86,7 +86,7 @@ pub(crate) fn decide(facts: Facts<'_>) -> Decision {
     match facts.directory {
         Directory::Empty => claim(facts),
         Directory::Identified { creates_at_once, caller } => {
-            if let Some(reason) = cluster_there(own, answers) {
+            if let Some(reason) = existing_cluster(own, answers) {
                 return Decision::Wait(reason);
             }
             if creates_at_once || !own.lists_only_itself() {
@@ -303,7 +303,7 @@ fn restored_cluster(answers: &Answers) -> Option<Decision> {
 }
 
 /// Returns a reason to wait if a listed node already belongs to a cluster. Prefers one that needs the operator.
-fn cluster_there(own: &Introduction, answers: &Answers) -> Option<Reason> {
+fn existing_cluster(own: &Introduction, answers: &Answers) -> Option<Reason> {
     let mut expected = None;
     for (address, introduction, objection) in answers.met() {
         let Some(cluster_id) = introduction.cluster_id else { continue };

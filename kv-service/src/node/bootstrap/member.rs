@@ -30,10 +30,10 @@ pub(crate) async fn look_ahead<F: Fs>(
     directory: &DataDirectory<F>,
     mut local: Local,
     rules: Rules,
-    words: &RemedyTexts,
+    remedies: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<(), StartError> {
-    let judged = timeout(LOOK_AHEAD, judge(directory, None, &mut local, rules, words, connector)).await;
+    let judged = timeout(LOOK_AHEAD, judge(directory, None, &mut local, rules, remedies, connector)).await;
     judged.map_or(Ok(()), |judged| judged.map(drop))
 }
 
@@ -43,15 +43,15 @@ pub(crate) async fn resume<F: Fs>(
     members: Option<&Configuration>,
     local: &mut Local,
     rules: Rules,
-    words: &RemedyTexts,
+    remedies: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<Vec<ClusterId>, StartError> {
-    let (ancestors, answers) = judge(directory, members, local, rules, words, connector).await?;
+    let (ancestors, answers) = judge(directory, members, local, rules, remedies, connector).await?;
     for (address, peer, _) in answers.met() {
         if let Some(cluster_id) = peer.cluster_id.filter(|id| ancestors.contains(id)) {
             tracing::warn!(
                 peer = %peer.label(), %address, %cluster_id,
-                "the peer still belongs to the old cluster, from before the recovery. To add it, {}", words.rejoin
+                "the peer still belongs to the old cluster, from before the recovery. To add it, {}", remedies.rejoin
             );
         }
     }
@@ -63,7 +63,7 @@ async fn judge<F: Fs>(
     members: Option<&Configuration>,
     local: &mut Local,
     rules: Rules,
-    words: &RemedyTexts,
+    remedies: &RemedyTexts,
     connector: &Arc<dyn Connector>,
 ) -> Result<(Vec<ClusterId>, Answers), StartError> {
     let Some(cluster_id) = local.cluster_id else { return Ok(Default::default()) };
@@ -92,7 +92,7 @@ async fn judge<F: Fs>(
                 if matches!(objection, Objection::Superseded { .. }) {
                     remember(directory, cluster_id);
                 }
-                return Err(objection.into_error(directory.path(), words));
+                return Err(objection.into_error(directory.path(), remedies));
             }
             Decision::Run(_) | Decision::Found(_) | Decision::Join(_) => {
                 return Ok((ancestors, contacts.answers));

@@ -1,4 +1,4 @@
-//! The reasons why a node waits or refuses to start, with remedies in the words that its operator uses.
+//! The reasons why a node waits or refuses to start, with remedies in the remedies that its operator uses.
 
 use std::path::Path;
 
@@ -101,13 +101,13 @@ impl Reason {
         matches!(self, Self::Expected { .. } | Self::Asking { .. } | Self::Listening | Self::Founder { .. })
     }
 
-    pub(super) fn explain(&self, words: &RemedyTexts, origin: Origin) -> String {
+    pub(super) fn explain(&self, remedies: &RemedyTexts, origin: Origin) -> String {
         let correct = match origin {
             Origin::Restore => {
                 "empty the directories, and restore all members again with a corrected --initial-cluster"
                     .to_owned()
             }
-            Origin::Flags => format!("correct {} on every node", words.list),
+            Origin::Flags => format!("correct {} on every node", remedies.list),
             Origin::Takeover => ROLL_BACK.to_owned(),
         };
         match self {
@@ -125,17 +125,17 @@ impl Reason {
             Self::JoinsExisting => format!(
                 "this node {}, but none of the listed nodes that answer belongs to a cluster: it serves no requests \
                  until it is added with {}",
-                words.only_joins, words.add
+                remedies.only_joins, remedies.add
             ),
             Self::OtherList { peer, address, found, expected } => format!(
                 "{peer} at {address} has another {}: {} (this node: {}): {correct}",
-                words.list_noun,
+                remedies.list_noun,
                 found.join(", "),
                 expected.join(", ")
             ),
             Self::OtherAddress { peer, address, found } => format!(
                 "{peer} answers at {address}, but reports {found} as its address: correct its {}, or {correct}",
-                words.address
+                remedies.address
             ),
             Self::OtherStatements { peer, address, found, expected } => format!(
                 "{peer} at {address} starts {}, but this node starts {}: use the same cluster token on every node, and \
@@ -147,35 +147,35 @@ impl Reason {
                 format!("{first} and {second} are addresses of the same node, {id}: {correct}")
             }
             Self::Members { source } => {
-                format!("the listed nodes cannot form a cluster: {source}; correct their {}", words.name)
+                format!("the listed nodes cannot form a cluster: {source}; correct their {}", remedies.name)
             }
             Self::Founder { founder } => format!(
                 "the node at {founder} creates the cluster, because its address is the first in sorted order"
             ),
-            other => other.explain_existing_cluster(words),
+            other => other.explain_existing_cluster(remedies),
         }
     }
 
-    fn explain_existing_cluster(&self, words: &RemedyTexts) -> String {
+    fn explain_existing_cluster(&self, remedies: &RemedyTexts) -> String {
         match self {
             Self::Called { caller, cluster_id, expected } => format!(
                 "{caller} of cluster {cluster_id} expects its member {expected} at the address of this node, so this \
                  node creates no cluster of its own. If it has lost its data directory, {PUT_BACK} list the other members \
                  in {}, and {}. If that cluster has ended, restart this node. To create an empty cluster \
                  nevertheless, {}",
-                words.list, words.replace, words.create_at_once
+                remedies.list, remedies.replace, remedies.create_at_once
             ),
             Self::NoReservation { address, why } => format!(
                 "the node listed as {address} cannot tell this node its reserved id ({why}): start a majority of its \
                  cluster, or correct {}. If a majority has lost its data, keep the directory of that node, stop this one, and \
                  see kvd recover --help",
-                words.list
+                remedies.list
             ),
             Self::Stranger { peer, address, cluster_id, objection } => format!(
                 "{peer} at {address} belongs to cluster {cluster_id}, but this node is not a member of it. It serves no \
                  requests until it is added. If it is new, {}. If it is a member that has lost its data directory, \
                  {PUT_BACK} {}. The reason from that node: {objection}",
-                words.add_new, words.replace
+                remedies.add_new, remedies.replace
             ),
             Self::Expected { peer, address, cluster_id } => format!(
                 "{peer} at {address} belongs to cluster {cluster_id}, which lists this node: waiting for the leader to \
@@ -184,7 +184,7 @@ impl Reason {
             Self::OtherToken { peer, address, cluster_id } => format!(
                 "{peer} at {address} belongs to cluster {cluster_id}, and has another cluster token. To create a new \
                  cluster, start that node with an empty data directory and the token of this node. To join its cluster, {}",
-                words.add_new
+                remedies.add_new
             ),
             Self::NotRestored { address } => format!(
                 "the node at {address} belongs to a cluster that does not list this restored node. If that lasts, stop \
@@ -249,7 +249,7 @@ pub(crate) enum Objection {
 }
 
 impl Objection {
-    pub(crate) fn into_error(self, dir: &Path, words: &RemedyTexts) -> StartError {
+    pub(crate) fn into_error(self, dir: &Path, remedies: &RemedyTexts) -> StartError {
         let dir = dir.to_owned();
         let reason = match self {
             Self::TooOld { found, needed } => return StartError::TooOld { dir, found, needed },
@@ -260,7 +260,7 @@ impl Objection {
                 return StartError::OtherCluster { dir, found, peer: peer.to_string(), address, expected };
             }
             Self::Superseded { own, by } => {
-                return StartError::Superseded { reason: superseded(&dir, words, own, by.as_ref()), dir };
+                return StartError::Superseded { reason: superseded(&dir, remedies, own, by.as_ref()), dir };
             }
             Self::NotAdded { address } => format!(
                 "the cluster has no member with the peer address {address}: run etcdctl member add first, and start \
@@ -270,13 +270,13 @@ impl Objection {
                 "member {name} ({id}) at this peer address has already been bootstrapped, with another data directory. \
                  This node lacks that member's votes and writes, so it cannot take its place. Put back that directory in \
                  its latest state, never an older copy. Otherwise, {}",
-                words.replace
+                remedies.replace
             ),
             Self::RestoredAgain { address, cluster_id, id } => format!(
                 "the node at {address} runs cluster {cluster_id}, whose member {id} has this node's name, and has \
                  already been bootstrapped. A restored directory lacks that member's votes and writes. To go back to the \
                  snapshot, stop and restore all members. To replace only this member: {}",
-                words.replace
+                remedies.replace
             ),
             Self::Denied(denial) => format!("{denial}; correct that, and start this node again"),
         };
@@ -285,7 +285,12 @@ impl Objection {
 }
 
 /// Tells the operator of a node that its cluster `own` has ended.
-pub(super) fn superseded(dir: &Path, words: &RemedyTexts, own: ClusterId, by: Option<&Survivor>) -> String {
+pub(super) fn superseded(
+    dir: &Path,
+    remedies: &RemedyTexts,
+    own: ClusterId,
+    by: Option<&Survivor>,
+) -> String {
     let recovered = by.map_or_else(
         || "another member was recovered as a new cluster".to_owned(),
         |Survivor { peer, address, cluster_id, .. }| {
@@ -298,18 +303,21 @@ pub(super) fn superseded(dir: &Path, words: &RemedyTexts, own: ClusterId, by: Op
          recovered node, remove the file {} on each old member, and start these. To join the new cluster instead, keep \
          a copy of the directory, and {}",
         dir.join(superseded_file(own)).display(),
-        words.rejoin
+        remedies.rejoin
     )
 }
 
 /// Tells the operator of a working cluster that one of its learners was recovered.
-pub(super) fn outlived(words: &RemedyTexts, Survivor { peer, address, cluster_id, .. }: &Survivor) -> String {
+pub(super) fn outlived(
+    remedies: &RemedyTexts,
+    Survivor { peer, address, cluster_id, .. }: &Survivor,
+) -> String {
     format!(
         "the learner {peer} at {address} was recovered as cluster {cluster_id}. This cluster has a quorum and continues, \
          so two clusters serve. If that node has replaced this cluster, it has the newer writes: stop the members of this \
          one. If it was a drill, stop that node, keep a copy of its directory, and remove its member. Then start it with an \
          empty directory, and {}",
-        words.add_new
+        remedies.add_new
     )
 }
 

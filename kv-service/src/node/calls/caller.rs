@@ -33,11 +33,11 @@ const CHECKS_PER_IDLE_PING: u32 = 4;
 const MAX_IDLE: u32 = 1200;
 
 /// The time until the next attempt to open a stream to a node whose program was too old.
-const OLD_FOR: Duration = Duration::from_secs(1);
+const OLD_PEER_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The time until the next attempt to open a stream to a node that stops. Its port is open until its process ends, and a
 /// request that arrives at that moment has an unknown outcome.
-const STOPPED_FOR: Duration = Duration::from_millis(250);
+const SHUTDOWN_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Why a call has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,12 +190,12 @@ async fn run(
                 Ok(End::Idle) => {}
                 Ok(End::Goodbye) => {
                     drop(link);
-                    refuse(&mut requests, CallError::NotSent, STOPPED_FOR).await;
+                    refuse(&mut requests, CallError::NotSent, SHUTDOWN_BACKOFF).await;
                 }
                 Err(error) => log_failure(to, &error),
             }
         }
-        Ok(None) => refuse(&mut requests, CallError::OldPeer, OLD_FOR).await,
+        Ok(None) => refuse(&mut requests, CallError::OldPeer, OLD_PEER_BACKOFF).await,
         Err(error) => tracing::debug!(%to, %error, "cannot open a stream for calls to a peer"),
     }
 }

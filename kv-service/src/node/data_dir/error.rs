@@ -66,7 +66,7 @@ pub enum FolderError {
          with their peer addresses in --join, and the leader sends a new snapshot. Otherwise, put back the snapshot file, \
          run kvd recover on another member, or see kvd snapshot restore --help. Put back only that file, never an older \
          copy of the directory: it lacks votes and acknowledged writes",
-        path.display(), Besides(.damaged)
+        path.display(), CorruptSnapshots(.damaged)
     )]
     SnapshotLost {
         /// The path of the data directory.
@@ -111,34 +111,39 @@ impl FolderError {
         }
     }
 
-    /// The message with the remedy in these words. `Display` uses those of `kvd run`.
+    /// The message with the remedy in these remedies. `Display` uses those of `kvd run`.
     #[cfg(feature = "server")]
-    pub(crate) fn explain(&self, words: &RemedyTexts) -> String {
+    pub(crate) fn explain(&self, remedies: &RemedyTexts) -> String {
         match self {
-            Self::Log { source, damaged } => unusable_log(source, damaged, words),
-            Self::LogMissing { path, whole, damaged } => missing_log(path, whole.as_ref(), damaged, words),
+            Self::Log { source, damaged } => unusable_log(source, damaged, remedies),
+            Self::LogMissing { path, whole, damaged } => missing_log(path, whole.as_ref(), damaged, remedies),
             other => other.to_string(),
         }
     }
 }
 
-fn unusable_log(source: &raft_log::OpenError, damaged: &[FileError], words: &RemedyTexts) -> String {
-    let problem = format!("log: {source}{}", Besides(damaged));
+fn unusable_log(source: &raft_log::OpenError, damaged: &[FileError], remedies: &RemedyTexts) -> String {
+    let problem = format!("log: {source}{}", CorruptSnapshots(damaged));
     if !is_loss(source) {
         return problem;
     }
-    format!("{problem}. Nothing was changed. To replace the node: {}", words.replace)
+    format!("{problem}. Nothing was changed. To replace the node: {}", remedies.replace)
 }
 
-fn missing_log(path: &Path, whole: Option<&EntryId>, damaged: &[FileError], words: &RemedyTexts) -> String {
+fn missing_log(
+    path: &Path,
+    whole: Option<&EntryId>,
+    damaged: &[FileError],
+    remedies: &RemedyTexts,
+) -> String {
     let snapshot =
         whole.map_or_else(|| "a snapshot".to_owned(), |last| format!("a snapshot of entry {last}"));
     format!(
         "data directory {}: there is {snapshot} but no log: this node's term and vote are lost{}. Nothing was changed: \
          {PUT_BACK} {}",
         path.display(),
-        Besides(damaged),
-        words.replace
+        CorruptSnapshots(damaged),
+        remedies.replace
     )
 }
 
@@ -168,9 +173,9 @@ pub(crate) const fn is_loss(error: &raft_log::OpenError) -> bool {
 }
 
 /// The part of an error message that lists the damaged snapshots.
-struct Besides<'a>(&'a [FileError]);
+struct CorruptSnapshots<'a>(&'a [FileError]);
 
-impl fmt::Display for Besides<'_> {
+impl fmt::Display for CorruptSnapshots<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|damaged| write!(f, "; ignored a damaged snapshot: {damaged}"))
     }
