@@ -43,7 +43,7 @@ pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const MAX_RECYCLED: usize = 8;
 
 /// The log keeps files for reuse only while the free space is at least this multiple of the [`Reserve`].
-const AMPLE: u64 = 2;
+const RECYCLE_HEADROOM: u64 = 2;
 
 /// A short segment has this fraction (1/16) of the normal length.
 const SHORT_PER_SEGMENT: u64 = 16;
@@ -63,11 +63,11 @@ struct Shared<F: Fs> {
     stats: Arc<LogStats>,
     sink: Sink<LogEvent>,
     reserve: Reserve,
-    orders: Mutex<Orders<F>>,
-    ordered: Condvar,
+    pending: Mutex<PendingWork<F>>,
+    work_added: Condvar,
     /// A thread holds this lock while it creates or removes files, so only one thread does so at a time.
     files: Mutex<Files<F>>,
-    lacks: Mutex<Lacks>,
+    full: Mutex<DiskFullFlags>,
     /// Keeps the directory locked while this struct exists, because the background thread may still change
     /// files.
     _lock: Arc<F::Lock>,
@@ -75,7 +75,7 @@ struct Shared<F: Fs> {
 
 /// The work that the background thread still has to do. No thread holds the mutex around this struct during
 /// disk I/O, so the writer can always add work without waiting for the disk.
-struct Orders<F: Fs> {
+struct PendingWork<F: Fs> {
     /// Segments to remove, oldest first.
     unneeded: VecDeque<Arc<Segment<F>>>,
     spare: Need,
@@ -109,7 +109,7 @@ struct Files<F: Fs> {
 /// The operations that have failed because the disk is full. The log reports a full disk while any field is
 /// set.
 #[derive(Clone, Copy, Default)]
-struct Lacks {
+struct DiskFullFlags {
     /// The spare file does not fit.
     spare: bool,
     /// The spare file could not become a segment.
@@ -118,7 +118,7 @@ struct Lacks {
     write: bool,
 }
 
-impl Lacks {
+impl DiskFullFlags {
     const fn is_any(self) -> bool {
         self.spare || self.segment || self.write
     }
@@ -149,7 +149,7 @@ impl<F: Fs> Background<F> {
         sink: Sink<LogEvent>,
         lock: Arc<F::Lock>,
     ) -> Self {
-        let orders = Orders {
+        let pending = PendingWork {
             unneeded: VecDeque::new(),
             spare: Need::Now,
             has_new_reserve: false,
@@ -163,10 +163,10 @@ impl<F: Fs> Background<F> {
             reserve: Self::new_reserve(shared.clone(), stats.clone()),
             stats,
             sink,
-            orders: Mutex::new(orders),
-            ordered: Condvar::new(),
+            pending: Mutex::new(pending),
+            work_added: Condvar::new(),
             files: Mutex::new(Files { spare: None, recycled: Vec::new(), wanted: usual }),
-            lacks: Mutex::default(),
+            full: Mutex::default(),
             _lock: lock,
         }))
     }
@@ -175,15 +175,15 @@ impl<F: Fs> Background<F> {
     fn new_reserve(shared: Weak<Shared<F>>, stats: Arc<LogStats>) -> Reserve {
         Reserve::new(stats, move || {
             if let Some(shared) = shared.upgrade() {
-                lock(&shared.orders).has_new_reserve = true;
-                Self(shared).order_spare();
+                lock(&shared.pending).has_new_reserve = true;
+                Self(shared).request_spare();
             }
         })
     }
 
-    fn order_spare(&self) {
-        lock(&self.0.orders).spare = Need::Now;
-        self.0.ordered.notify_all();
+    fn request_spare(&self) {
+        lock(&self.0.pending).spare = Need::Now;
+        self.0.work_added.notify_all();
     }
 
     /// Removes one compacted segment. If there is none, writes the next piece of the spare file (the
@@ -191,12 +191,12 @@ impl<F: Fs> Background<F> {
     pub(crate) fn step(&self) -> bool {
         let files = &mut *lock(&self.0.files);
         let (unneeded, need) = {
-            let orders = &mut *lock(&self.0.orders);
-            let need = mem::replace(&mut orders.spare, Need::Nothing);
-            if orders.failure.is_some() {
-                orders.unneeded.clear();
+            let pending = &mut *lock(&self.0.pending);
+            let need = mem::replace(&mut pending.spare, Need::Nothing);
+            if pending.failure.is_some() {
+                pending.unneeded.clear();
             }
-            (orders.unneeded.pop_front(), if orders.is_closed { Need::Nothing } else { need })
+            (pending.unneeded.pop_front(), if pending.is_closed { Need::Nothing } else { need })
         };
         if let Some(segment) = unneeded {
             return self.remove(files, segment);
@@ -204,10 +204,10 @@ impl<F: Fs> Background<F> {
         if need == Need::Nothing {
             return false;
         }
-        let has_new_reserve = mem::take(&mut lock(&self.0.orders).has_new_reserve);
+        let has_new_reserve = mem::take(&mut lock(&self.0.pending).has_new_reserve);
         let reserve = self.0.reserve.with_margin(self.0.usual);
         let freed = if has_new_reserve {
-            self.give_back_reserve(files, reserve)
+            self.free_reserve(files, reserve)
         } else {
             self.trim_recycled(files, reserve)
         };
@@ -217,12 +217,12 @@ impl<F: Fs> Background<F> {
             self.0.stats.failed_preparations.add(1);
             Need::Nothing
         });
-        let orders = &mut *lock(&self.0.orders);
+        let pending = &mut *lock(&self.0.pending);
         // An order that has arrived during this step stays, because the reserve may have changed.
-        if orders.spare == Need::Nothing {
-            orders.spare = need;
+        if pending.spare == Need::Nothing {
+            pending.spare = need;
         }
-        orders.spare == Need::Now
+        pending.spare == Need::Now
     }
 
     fn remove(&self, files: &mut Files<F>, segment: Arc<Segment<F>>) -> bool {
@@ -232,8 +232,8 @@ impl<F: Fs> Background<F> {
         let removed = self.remove_file(files, path, file, length);
         let is_removed = removed.is_ok();
         self.0.stats.segments_removed.add(u64::from(is_removed));
-        let orders = &mut *lock(&self.0.orders);
-        (orders.failure, orders.spare) = (removed.err(), Need::Now);
+        let pending = &mut *lock(&self.0.pending);
+        (pending.failure, pending.spare) = (removed.err(), Need::Now);
         is_removed
     }
 
@@ -288,11 +288,13 @@ impl<F: Fs> Background<F> {
     }
 
     /// Deletes segment files kept for reuse. The log keeps n of them only if the free space is at least
-    /// `AMPLE * reserve`, and also at least the size of n - 1 segments.
+    /// `RECYCLE_HEADROOM * reserve`, and also at least the size of n - 1 segments.
     fn trim_recycled(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         while let Some(others) = files.recycled.len().checked_sub(1) {
             let others_bytes = others as u64 * files.wanted;
-            if self.has_free_space(reserve, |reserve| reserve.saturating_mul(AMPLE).max(others_bytes))? {
+            if self.has_free_space(reserve, |reserve| {
+                reserve.saturating_mul(RECYCLE_HEADROOM).max(others_bytes)
+            })? {
                 break;
             }
             files.recycled.remove(others).remove(&self.0.directory)?;
@@ -301,7 +303,7 @@ impl<F: Fs> Background<F> {
     }
 
     /// Frees disk space for `reserve`: first that of the recycled files, then that of the spare file.
-    fn give_back_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
+    fn free_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         self.trim_recycled(files, reserve)?;
         match &mut files.spare {
             Some(spare) if !self.has_free_space(reserve, |reserve| reserve)? => spare.shorten(0),
@@ -317,14 +319,14 @@ impl<F: Fs> Background<F> {
             true if files.has_spare() => Need::Nothing,
             true => return Ok(Need::Now),
         };
-        self.report(|lacks| lacks.spare = need == Need::AfterPause);
+        self.report(|full| full.spare = need == Need::AfterPause);
         Ok(need)
     }
 
     /// Writes the next piece of a spare file of `length` bytes. Returns `false` if the disk is full.
     fn try_piece(&self, files: &mut Files<F>, length: u64, reserve: u64) -> Result<bool, IoFailure> {
         let Err(error) = self.write_piece(files, length, reserve) else { return Ok(true) };
-        self.give_back(files);
+        self.truncate_spare(files);
         if !is_full(&error.source) {
             return Err(error);
         }
@@ -354,7 +356,7 @@ impl<F: Fs> Background<F> {
 
     /// Frees the disk space of an unfinished spare file. Truncates the file to the normal segment length if
     /// it is at least that long, and otherwise to 0.
-    fn give_back(&self, files: &mut Files<F>) {
+    fn truncate_spare(&self, files: &mut Files<F>) {
         let Some(spare) = &mut files.spare else { return };
         let length = if spare.length() < self.0.usual { 0 } else { self.0.usual };
         if let Err(error) = spare.shorten(length) {
@@ -368,17 +370,17 @@ impl<F: Fs> Background<F> {
     /// write all of it again later, because the kernel does not write the data again after a failed sync.
     pub(crate) fn unless_full<T>(&self, written: Result<T, IoFailure>) -> Result<Option<T>, IoFailure> {
         let written = none_if_full(written)?;
-        self.report(|lacks| lacks.write = written.is_none());
+        self.report(|full| full.write = written.is_none());
         Ok(written)
     }
 
-    /// Applies `change` to [`Lacks`], the flags for the operations that ran out of disk space. Sends an event
+    /// Applies `change` to [`DiskFullFlags`], the flags for the operations that ran out of disk space. Sends an event
     /// if the disk has become full or has free space again.
-    fn report(&self, change: impl FnOnce(&mut Lacks)) {
-        let lacks = &mut *lock(&self.0.lacks);
-        let was_full = lacks.is_any();
-        change(lacks);
-        if lacks.is_any() != was_full {
+    fn report(&self, change: impl FnOnce(&mut DiskFullFlags)) {
+        let full = &mut *lock(&self.0.full);
+        let was_full = full.is_any();
+        change(full);
+        if full.is_any() != was_full {
             let dir = self.0.directory.path.display();
             if was_full {
                 tracing::info!(%dir, "the disk has room again");
@@ -395,7 +397,7 @@ impl<F: Fs> Background<F> {
         let Shared { usual, reserve, .. } = &*self.0;
         let kept_free = reserve.with_margin(*usual);
         // On a copy-on-write file system, even freeing space can fail because the disk is full.
-        if let Err(error) = self.give_back_reserve(files, kept_free)
+        if let Err(error) = self.free_reserve(files, kept_free)
             && !is_full(&error.source)
         {
             return Err(error);
@@ -427,19 +429,19 @@ impl<F: Fs> Background<F> {
         files.wanted = least.max(self.0.usual);
         let was_prepared = files.has_spare();
         if !was_prepared && !self.complete_spare(files, least)? {
-            lock(&self.0.orders).spare = Need::AfterPause;
+            lock(&self.0.pending).spare = Need::AfterPause;
             return Ok(None);
         }
         let spare = files.spare.take().expect("the spare file is complete");
         // Writing the header or renaming the file can fail on a full disk. The file then stays on disk, and
         // the next attempt reopens it.
         let segment = none_if_full(spare.into_segment(&self.0.directory, self.0.node_id, sequence))?;
-        self.report(|lacks| lacks.segment = segment.is_none());
+        self.report(|full| full.segment = segment.is_none());
         let Some(segment) = segment else { return Ok(None) };
         self.0.directory.sync()?;
         self.0.stats.unprepared_segments.add(u64::from(!was_prepared));
         files.wanted = self.0.usual;
-        self.order_spare();
+        self.request_spare();
         Ok(Some(segment))
     }
 
@@ -449,46 +451,46 @@ impl<F: Fs> Background<F> {
 
     /// Removes a segment in the background. The caller must pass segments in order, oldest first.
     pub(crate) fn discard(&self, segment: Arc<Segment<F>>) {
-        lock(&self.0.orders).unneeded.push_back(segment);
-        self.0.ordered.notify_all();
+        lock(&self.0.pending).unneeded.push_back(segment);
+        self.0.work_added.notify_all();
     }
 
     /// Returns an error if a segment could not be removed. In this case, the log must stop.
     pub(crate) fn check(&self) -> Result<(), IoFailure> {
-        let orders = &mut *lock(&self.0.orders);
-        let Some(failure) = orders.failure.take() else { return Ok(()) };
+        let pending = &mut *lock(&self.0.pending);
+        let Some(failure) = pending.failure.take() else { return Ok(()) };
         // Cancel the pending removals. The segment whose removal failed may still exist, so removing a later
         // segment would leave a gap in the log.
-        orders.unneeded.clear();
+        pending.unneeded.clear();
         Err(failure)
     }
 
     /// Blocks until there is work. If the disk is full, blocks for at most `RETRY_PAUSE`. Returns `false`
     /// once the log is closed and no segment is left to remove.
     pub(crate) fn wait(&self) -> bool {
-        let is_idle = |orders: &mut Orders<F>| {
-            !orders.is_closed && orders.unneeded.is_empty() && orders.spare != Need::Now
+        let is_idle = |pending: &mut PendingWork<F>| {
+            !pending.is_closed && pending.unneeded.is_empty() && pending.spare != Need::Now
         };
-        let orders = lock(&self.0.orders);
-        let orders = if orders.spare == Need::AfterPause {
-            let woken = self.0.ordered.wait_timeout_while(orders, RETRY_PAUSE, is_idle);
+        let pending = lock(&self.0.pending);
+        let pending = if pending.spare == Need::AfterPause {
+            let woken = self.0.work_added.wait_timeout_while(pending, RETRY_PAUSE, is_idle);
             woken.unwrap_or_else(PoisonError::into_inner).0
         } else {
-            self.0.ordered.wait_while(orders, is_idle).unwrap_or_else(PoisonError::into_inner)
+            self.0.work_added.wait_while(pending, is_idle).unwrap_or_else(PoisonError::into_inner)
         };
-        !orders.is_closed || !orders.unneeded.is_empty()
+        !pending.is_closed || !pending.unneeded.is_empty()
     }
 
     /// Stops creating segments, because the log is closed. Segments already passed to `discard` are still
     /// removed.
     pub(crate) fn close(&self) {
-        lock(&self.0.orders).is_closed = true;
-        self.0.ordered.notify_all();
+        lock(&self.0.pending).is_closed = true;
+        self.0.work_added.notify_all();
     }
 
     /// Ends all work, because the log has failed.
     pub(crate) fn abandon(&self) {
-        lock(&self.0.orders).unneeded.clear();
+        lock(&self.0.pending).unneeded.clear();
         self.close();
     }
 }

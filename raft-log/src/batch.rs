@@ -176,7 +176,7 @@ pub enum BatchFault {
 
 impl BatchFault {
     /// Whether the checksums match but the contents are invalid. A torn write cannot cause such a fault.
-    pub(crate) const fn is_whole(&self) -> bool {
+    pub(crate) const fn has_valid_checksums(&self) -> bool {
         match self {
             Self::Block(error) => !matches!(error, BlockError::PayloadChecksum { .. }),
             Self::Kind { .. } | Self::PayloadLength { .. } | Self::Base { .. } | Self::Length { .. } => true,

@@ -25,7 +25,7 @@ use raft_core::{EntryId, HardState, LogIndex, NodeId};
 use crate::directory::Directory;
 use crate::durable::Durable;
 use crate::error::{IoFailure, OpenError};
-use crate::metadata::{Metadata, judge};
+use crate::metadata::{Metadata, select_newest};
 use crate::options::Verify;
 use crate::page::{PAGE, PageFault};
 use crate::read_only::ReadOnly;
@@ -37,7 +37,7 @@ use crate::segment::{FIRST_BATCH, Segment};
 use crate::span::Span;
 
 /// The size limit of each item that [`Inspection::entries`] yields, in bytes.
-const ANSWER_BYTES: usize = 1 << 20;
+const READ_BYTES: usize = 1 << 20;
 
 /// What the segments of a log contain.
 pub struct Inspection<F: Fs> {
@@ -112,7 +112,7 @@ pub struct MetadataContents {
 pub fn inspect_metadata<F: Fs>(dir: &Path, fs: F) -> Result<MetadataContents, OpenError> {
     let directory = Directory::new(ReadOnly(fs), dir);
     let (_file, slots) = Metadata::read(&directory)?;
-    let newest = judge(&slots, &directory.metadata_path()).map(|(slot, _repairs)| slot.state());
+    let newest = select_newest(&slots, &directory.metadata_path()).map(|(slot, _repairs)| slot.state());
     Ok(MetadataContents {
         newest,
         slots: slots.into_iter().map(|slot| slot.map(|slot| slot.state())).collect(),
@@ -247,7 +247,7 @@ impl<F: Fs> Inspection<F> {
 
 impl<F: Fs> Part<F> {
     fn read(&self, from: LogIndex, through: LogIndex) -> Result<Vec<Block>, ReadFailure> {
-        self.reader.read(ReadRequest { id: 0, from, through, max_bytes: ANSWER_BYTES })
+        self.reader.read(ReadRequest { id: 0, from, through, max_bytes: READ_BYTES })
     }
 
     fn entries(

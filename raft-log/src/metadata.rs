@@ -114,7 +114,7 @@ impl<F: Fs> Metadata<F> {
     pub(crate) fn load(directory: &Directory<F>) -> Result<(Self, Repairs), OpenError> {
         let (file, slots) = Self::read(directory)?;
         let path = directory.metadata_path();
-        let (newest, repairs) = judge(&slots, &path)?;
+        let (newest, repairs) = select_newest(&slots, &path)?;
         Ok((Self { file, path, newest }, repairs))
     }
 
@@ -188,7 +188,10 @@ pub(crate) struct Repairs(Vec<(usize, Slot)>);
 
 /// Returns the slot with the newest update, and the slots that need repair. After the repair, slot 0 matches
 /// slot 2, and slot 1 matches slot 3.
-pub(crate) fn judge(slots: &[Result<Slot, PageFault>], path: &Path) -> Result<(Slot, Repairs), OpenError> {
+pub(crate) fn select_newest(
+    slots: &[Result<Slot, PageFault>],
+    path: &Path,
+) -> Result<(Slot, Repairs), OpenError> {
     let mut better = Vec::with_capacity(2);
     let mut repairs = Repairs::default();
     for pair in [[0, 2], [1, 3]] {

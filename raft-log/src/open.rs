@@ -125,7 +125,7 @@ pub fn open<F: Fs>(
     let node_id = metadata.node_id();
     let segments = open_segments(&directory, node_id, &listing.segments)?;
     let recovery = Recovery::run(&directory, options.verify, segments, floor)?;
-    let reset_to = judge(&directory, &recovery, &metadata, floor)?;
+    let reset_to = check_consistency(&directory, &recovery, &metadata, floor)?;
     let (configurations, damaged) = match reset_to {
         Some(_) => (Vec::new(), Vec::new()),
         None => (recovery.configurations()?, recovery.damaged.iter().copied().collect()),
@@ -166,7 +166,7 @@ fn refuse_orphans<F: Fs>(directory: &Directory<F>, listing: &Listing) -> Result<
 
 /// Checks that log, metadata and snapshot are consistent. Returns the last entry of the snapshot if the log
 /// does not contain that entry. The caller must then reset the log, so that it starts after the snapshot.
-fn judge<F: Fs>(
+fn check_consistency<F: Fs>(
     directory: &Directory<F>,
     recovery: &Recovery<F>,
     metadata: &Metadata<F>,

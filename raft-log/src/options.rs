@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::page::{PAGE, page_multiple};
-use crate::segment::least_capacity;
+use crate::segment::min_capacity;
 
 const IDLE_MARK: Duration = Duration::from_millis(20);
 
@@ -63,6 +63,6 @@ impl Default for LogOptions {
 impl LogOptions {
     /// The normal length of a segment in bytes.
     pub(crate) fn usual_capacity(&self) -> u64 {
-        page_multiple(self.segment_bytes).max(least_capacity(PAGE as u64))
+        page_multiple(self.segment_bytes).max(min_capacity(PAGE as u64))
     }
 }

@@ -205,8 +205,8 @@ impl<F: Fs> Recovery<F> {
             self.offset = FIRST_BATCH;
         }
         let segment = self.segments[last].clone();
-        let remains = survey(&segment, FIRST_BATCH)?;
-        self.watermark = self.watermark.max(remains.watermark);
+        let summary = survey(&segment, FIRST_BATCH)?;
+        self.watermark = self.watermark.max(summary.watermark);
         let stop = self.read(&segment, self.watermark, true)?;
         if let Some(lost) = self.lost.take() {
             return Err(OpenError::Damaged(lost));
@@ -218,7 +218,7 @@ impl<F: Fs> Recovery<F> {
         segment.publish(stop.offset);
         self.offset = stop.offset;
         self.report.watermark = self.watermark;
-        self.dirty_pages = remains.headers;
+        self.dirty_pages = summary.headers;
         self.dirty_pages.retain(|&page| page >= stop.offset);
         if !self.dirty_pages.is_empty() {
             self.report.torn_tail = Some(TornTail {
@@ -280,7 +280,7 @@ impl<F: Fs> Recovery<F> {
                     }
                 },
             };
-            if fault.is_whole() {
+            if fault.has_valid_checksums() {
                 return Err(OpenError::Damaged(self.damage(segment, offset, fault)));
             }
             if !was_durable {

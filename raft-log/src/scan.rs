@@ -23,7 +23,7 @@ pub(crate) struct Scanned {
 /// A summary of all intact batch headers in a segment, including those of an incomplete write at the end of
 /// the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Remains {
+pub(crate) struct HeaderSummary {
     /// The highest batch sequence number that any intact header records as durable.
     pub(crate) watermark: u64,
     /// Whether there is an intact seal, the batch that ends a full segment.
@@ -33,17 +33,17 @@ pub(crate) struct Remains {
 }
 
 /// Looks for a batch header at the start of every page from `offset` to the end of the segment.
-pub(crate) fn survey<F: Fs>(segment: &Segment<F>, offset: u64) -> Result<Remains, IoFailure> {
+pub(crate) fn survey<F: Fs>(segment: &Segment<F>, offset: u64) -> Result<HeaderSummary, IoFailure> {
     let mut window = Window::new(segment);
-    let mut remains = Remains::default();
+    let mut summary = HeaderSummary::default();
     for offset in (offset..segment.capacity).step_by(PAGE) {
         if let Ok(header) = window.header(offset)? {
-            remains.headers.push(offset);
-            remains.watermark = remains.watermark.max(header.durable);
-            remains.is_sealed |= header.sealed;
+            summary.headers.push(offset);
+            summary.watermark = summary.watermark.max(header.durable);
+            summary.is_sealed |= header.sealed;
         }
     }
-    Ok(remains)
+    Ok(summary)
 }
 
 /// Reads a segment in pieces of [`WINDOW_BYTES`], and keeps the last piece in memory.

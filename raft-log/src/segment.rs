@@ -48,7 +48,7 @@ pub(crate) const FIRST_BATCH: u64 = PAGE as u64;
 pub(crate) const RESERVED_PAGES: u64 = 4;
 
 /// The length of the shortest segment that can hold a batch of `batch_bytes`, which are whole pages.
-pub(crate) const fn least_capacity(batch_bytes: u64) -> u64 {
+pub(crate) const fn min_capacity(batch_bytes: u64) -> u64 {
     FIRST_BATCH + batch_bytes + RESERVED_PAGES * PAGE as u64
 }
 

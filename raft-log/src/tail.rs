@@ -24,7 +24,7 @@ use crate::error::IoFailure;
 use crate::index::{Change, Position};
 use crate::options::LogOptions;
 use crate::page::PAGE;
-use crate::segment::{FIRST_BATCH, RESERVED_PAGES, Segment, least_capacity};
+use crate::segment::{FIRST_BATCH, RESERVED_PAGES, Segment, min_capacity};
 use crate::stats::LogStats;
 
 /// The log warns about a sync that takes at least this long.
@@ -217,7 +217,7 @@ impl<F: Fs> Tail<F> {
             if !self.commit()? {
                 return Ok(false);
             }
-            let (sequence, capacity) = (self.segment.sequence + 1, least_capacity(bytes));
+            let (sequence, capacity) = (self.segment.sequence + 1, min_capacity(bytes));
             let Some(next) = self.background.take(sequence, capacity)? else {
                 // The wait can be long, and no later batch records the last one as durable.
                 self.commit_mark()?;

@@ -96,8 +96,8 @@ pub enum Flaw {
     /// The file is intact, but its metadata does not match its file name or the leader's offer.
     #[error(
         "found a snapshot of {} (expected {}); check whether the file was renamed",
-        Stands(found),
-        Stands(expected)
+        MetaSummary(found),
+        MetaSummary(expected)
     )]
     Meta {
         /// Metadata in the file.
@@ -163,9 +163,9 @@ impl fmt::Display for Part {
 }
 
 /// Shows the last entry and the members of a snapshot.
-struct Stands<'a>(&'a SnapshotMeta);
+struct MetaSummary<'a>(&'a SnapshotMeta);
 
-impl fmt::Display for Stands<'_> {
+impl fmt::Display for MetaSummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let members = self.0.configuration.as_ref().map_or(0, |configuration| configuration.members().len());
         let set_at = self.0.configuration_index;

@@ -115,7 +115,7 @@ impl<F: Fs> FileSink<F> {
     }
 
     /// Syncs the file, reads it back from the disk, and verifies it.
-    fn prove(&self, file: &F::File, part: &Path) -> io::Result<Verified<F::File>> {
+    fn sync_and_verify(&self, file: &F::File, part: &Path) -> io::Result<Verified<F::File>> {
         sync_file(file, part)?;
         let snapshot: Verified<_> = self.shared.read_back::<io::Error>(part, &AtomicBool::new(false))?;
         check_offered(&self.info, &snapshot.info).map_err(|flaw| flaw.of(part))?;
@@ -186,7 +186,8 @@ impl<F: Fs> ChunkSink for FileSink<F> {
             _ => return Err(TransferError::OutOfOrder { last, called: "finish" }.into()),
         };
         let part = self.part();
-        let snapshot = self.prove(file, &part).inspect_err(|error| self.abandon(&mut inbox, error))?;
+        let snapshot =
+            self.sync_and_verify(file, &part).inspect_err(|error| self.abandon(&mut inbox, error))?;
         inbox.finished = Some(Received { part, snapshot });
         self.stage = Stage::Finished;
         Ok(())

@@ -78,7 +78,7 @@ impl<F: Fs> Worker<F> {
     /// Runs `job`, reports its result, and removes old snapshots.
     pub(crate) fn run(&mut self, job: Job) {
         let (last, failure) = (job.last(), job.failure());
-        let event = catch_unwind(AssertUnwindSafe(|| self.carry_out(job)))
+        let event = catch_unwind(AssertUnwindSafe(|| self.execute(job)))
             .unwrap_or_else(|panic| Err(JobError::Panicked { last, message: message_of(&*panic) }))
             .unwrap_or_else(failure);
         if matches!(event, SnapshotEvent::Failed { received: false, .. }) {
@@ -89,7 +89,7 @@ impl<F: Fs> Worker<F> {
         self.retire();
     }
 
-    fn carry_out(&mut self, job: Job) -> Result<SnapshotEvent, JobError> {
+    fn execute(&mut self, job: Job) -> Result<SnapshotEvent, JobError> {
         let last = job.last();
         if self.closing.load(Ordering::Relaxed) {
             return Err(JobError::Closing { last });
@@ -139,7 +139,7 @@ impl<F: Fs> Worker<F> {
                 .map_err(|source| JobError::Unloadable { last: meta.last, source })?;
         }
         drop_cache(&*snapshot.file, &part)?;
-        self.enter(&part, snapshot)
+        self.install(&part, snapshot)
     }
 
     /// Writes and syncs a new file. Returns its digest, and the check that the view leaves to the store.
@@ -172,11 +172,11 @@ impl<F: Fs> Worker<F> {
         self.check_newer(info.meta.last)?;
         let received = inbox.finished.take_if(|received| received.snapshot.info == *info);
         let Received { part, snapshot } = received.ok_or(JobError::NotReceived { last: info.meta.last })?;
-        self.enter(&part, Arc::new(snapshot))
+        self.install(&part, Arc::new(snapshot))
     }
 
     /// Gives a verified and synced file its final name, and makes it the newest snapshot.
-    fn enter(&mut self, part: &Path, snapshot: Arc<Verified<F::File>>) -> Result<SnapshotInfo, JobError> {
+    fn install(&mut self, part: &Path, snapshot: Arc<Verified<F::File>>) -> Result<SnapshotInfo, JobError> {
         let info = snapshot.info.clone();
         let last = info.meta.last;
         let directory = &self.shared.directory;

@@ -91,7 +91,7 @@ impl<'a, F: File> FileWriter<'a, F> {
 
     /// Writes the trailer and returns the digest of the file. Does not sync the file.
     pub(crate) fn finish(&mut self) -> io::Result<[u8; 32]> {
-        self.check_going_on()?;
+        self.check_writable()?;
         if !self.page.is_empty() {
             self.write_page()?;
         }
@@ -106,7 +106,7 @@ impl<'a, F: File> FileWriter<'a, F> {
         Ok(self.hasher.update(&trailer).finalize().into())
     }
 
-    fn check_going_on(&self) -> io::Result<()> {
+    fn check_writable(&self) -> io::Result<()> {
         if self.failed {
             return Err(io::Error::other(Ignored));
         }
@@ -158,7 +158,7 @@ impl<'a, F: File> FileWriter<'a, F> {
 
 impl<F: File> Write for FileWriter<'_, F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.check_going_on()?;
+        self.check_writable()?;
         if self.room() == 0 {
             self.write_page()?;
         }

@@ -48,17 +48,17 @@ const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 /// when the node has stopped.
 pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHandle<M>, log: Reserve) {
     let mut space = DiskSpace::default();
-    let mut gauge = Gauge::default();
-    let mut pace = Pace::new(Instant::now());
+    let mut cache = SpaceCache::default();
+    let mut pacer = SnapshotPacer::new(Instant::now());
     let mut poller = Poller::new(&node);
     while let Some(status) = node.status().await {
         let was_low = space.is_low();
         let mut fits = false;
         if status.raft.disk_is_full || status.failed_snapshots > 0 {
             // Another process may have filled the disk.
-            gauge.expire();
+            cache.expire();
         }
-        match gauge.read(&fs, &dir, status.next_snapshot_bytes).await {
+        match cache.read(&fs, &dir, status.next_snapshot_bytes).await {
             Ok(Space { free, reusable }) => {
                 // A file system without a size limit has the largest possible free space.
                 let available = free.saturating_add(reusable);
@@ -93,7 +93,7 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
             is_sending: status.raft.peers.iter().any(|peer| peer.is_getting_snapshot),
             is_receiving: status.raft.is_receiving_snapshot,
         };
-        if pace.is_due(Instant::now(), demand) {
+        if pacer.is_due(Instant::now(), demand) {
             node.trigger_snapshot().await;
         }
         let is_writing =
@@ -133,7 +133,7 @@ struct Demand {
 ///
 /// On a full disk, the node removes all entries that a new snapshot covers. A peer that is getting the previous
 /// snapshot would then need the new one too. So a transfer delays the snapshot, unless it is urgent.
-struct Pace {
+struct SnapshotPacer {
     /// The end of the pause after the last snapshot.
     next_at: Instant,
     /// The end of the pause after the last transfer. In this pause, the peer gets the later entries.
@@ -143,7 +143,7 @@ struct Pace {
     abandoned_at: Instant,
 }
 
-impl Pace {
+impl SnapshotPacer {
     const fn new(now: Instant) -> Self {
         Self { next_at: now, quiet_at: now, abandoned_at: now }
     }
@@ -188,11 +188,11 @@ const fn is_ample(free: u64, needed: u64) -> bool {
 
 /// Reuses a recent measurement while space is ample.
 #[derive(Default)]
-struct Gauge {
+struct SpaceCache {
     last: Option<(Instant, Space)>,
 }
 
-impl Gauge {
+impl SpaceCache {
     const fn expire(&mut self) {
         self.last = None;
     }
@@ -288,15 +288,15 @@ fn report(dir: &Path, is_low: bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Demand, DiskSpace, Duration, Gauge, Instant, Pace, Sizes, Space};
+    use super::{Demand, DiskSpace, Duration, Instant, Sizes, SnapshotPacer, Space, SpaceCache};
 
     #[tokio::test(start_paused = true)]
     async fn only_a_recent_measurement_of_ample_space_is_reused() {
         let dir = tempfile::tempdir().unwrap();
         let is_reused = async |free: u64, needed: u64, age_ms: u64| {
-            let mut gauge = Gauge { last: Some((Instant::now(), Space { free, reusable: 7 })) };
+            let mut cache = SpaceCache { last: Some((Instant::now(), Space { free, reusable: 7 })) };
             tokio::time::advance(Duration::from_millis(age_ms)).await;
-            gauge.read(&raft_core::fs::StdFs, dir.path(), needed).await.unwrap().reusable == 7
+            cache.read(&raft_core::fs::StdFs, dir.path(), needed).await.unwrap().reusable == 7
         };
         assert!(is_reused(9 << 30, 1 << 30, 400).await);
         assert!(!is_reused(9 << 30, 1 << 30, 500).await);
@@ -307,8 +307,8 @@ mod tests {
     /// Returns the seconds of the first two snapshots. `demand` gets the second.
     fn snapshots(demand: impl Fn(u64) -> Demand) -> Vec<u64> {
         let start = Instant::now();
-        let mut pace = Pace::new(start);
-        (0..9999).filter(|at| pace.is_due(start + Duration::from_secs(*at), demand(*at))).take(2).collect()
+        let mut pacer = SnapshotPacer::new(start);
+        (0..9999).filter(|at| pacer.is_due(start + Duration::from_secs(*at), demand(*at))).take(2).collect()
     }
 
     #[test]

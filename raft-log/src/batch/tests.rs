@@ -56,7 +56,7 @@ fn a_flipped_bit_in_header_or_table_is_found_and_payloads_are_not_read() {
         let mut bytes = bytes.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);
         let fault = read(&bytes, PLACE).unwrap_err();
-        assert!(!fault.is_whole(), "bit {bit}: {fault}");
+        assert!(!fault.has_valid_checksums(), "bit {bit}: {fault}");
     }
     let mut bytes = bytes;
     bytes[covered..].fill(0x55);
@@ -116,6 +116,6 @@ fn an_unknown_kind_or_flag_is_not_a_torn_write() {
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         let fault = BatchHeader::read(&bytes, PLACE, 1 << 20).unwrap_err();
         assert_eq!(fault, BatchFault::Kind { kind, flags });
-        assert!(fault.is_whole());
+        assert!(fault.has_valid_checksums());
     }
 }

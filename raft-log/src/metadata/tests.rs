@@ -11,7 +11,7 @@ const TORN: Result<Slot, PageFault> = Err(PageFault::Checksum { found: 1, expect
 
 /// The newest term and the slots to rewrite, for the given contents of the four slots.
 fn verdict(slots: [Result<Slot, PageFault>; 4]) -> Result<(u64, Vec<usize>), [usize; 2]> {
-    match judge(&slots, Path::new("meta")) {
+    match select_newest(&slots, Path::new("meta")) {
         Ok((newest, repairs)) => {
             Ok((newest.hard_state.current_term.0, repairs.0.iter().map(|(number, _)| *number).collect()))
         }
@@ -86,6 +86,6 @@ fn a_durable_generation_survives_the_loss_of_one_copy_but_not_of_both() {
 fn metadata_of_two_nodes_in_one_file_is_refused() {
     let other = Slot { node_id: NodeId::new(2).unwrap(), ..slot(5, 5) };
     let (mine, other) = (Ok(slot(6, 6)), Ok(other));
-    let error = judge(&[mine, other, mine, other], Path::new("meta")).map(drop).unwrap_err();
+    let error = select_newest(&[mine, other, mine, other], Path::new("meta")).map(drop).unwrap_err();
     assert!(matches!(error, OpenError::MetadataMixed { .. }), "{error}");
 }

@@ -16,7 +16,7 @@ use rustls::{ClientConfig, ServerConfig};
 
 use super::authorities::Authorities;
 use super::flaw::Flaw;
-use super::loaded::{self, Own, Revoked};
+use super::loaded::{self, LocalCert, Revoked};
 use super::verifier::Verifier;
 use super::watched::Watched;
 use super::{Callers, Identity, NODE_NAME, Servers, TlsOptions, algorithms};
@@ -116,9 +116,9 @@ pub(super) struct Current {
     authorities: Option<Watched<Authorities>>,
     /// The authorities for servers if the options have none.
     default_authorities: Arc<Authorities>,
-    own: Option<Watched<Own>>,
+    own: Option<Watched<LocalCert>>,
     /// The separate certificate for outgoing connections.
-    dialling: Option<Watched<Own>>,
+    dialling: Option<Watched<LocalCert>>,
     revoked: Option<Watched<Revoked>>,
     /// Whether `own` has been a valid certificate with [`NODE_NAME`]. Only such a certificate then replaces it.
     is_node: bool,
@@ -222,7 +222,7 @@ impl Tls {
 impl Current {
     fn load(options: &TlsOptions) -> Result<Self, TlsError> {
         let own = |identity: &Identity| {
-            Watched::new(identity.files().into_iter().flatten(), |files| Own::decode(identity, files))
+            Watched::new(identity.files().into_iter().flatten(), |files| LocalCert::decode(identity, files))
         };
         let authorities = |path| Watched::new([path], |files| loaded::authorities(&files[0]));
         let revoked = |path| Watched::new([path], |files| loaded::revoked(&files[0]));
@@ -261,7 +261,7 @@ impl Current {
         let authorities = self.of_servers(options);
         if let Some((own, identity)) = self.own.as_mut().zip(options.identity.as_ref()) {
             own.refresh("certificates", |files| {
-                let new = Own::decode(identity, files)?;
+                let new = LocalCert::decode(identity, files)?;
                 match verify_node(&new, authorities, options) {
                     Err(flaw) if self.is_node => return Err(TlsError::flawed(&new.path, &flaw)),
                     verified => self.is_node = options.servers == Servers::Node && verified.is_ok(),
@@ -270,17 +270,17 @@ impl Current {
             });
         }
         if let Some((own, identity)) = self.dialling.as_mut().zip(options.dial_identity.as_ref()) {
-            own.refresh("certificates", |files| Own::decode(identity, files));
+            own.refresh("certificates", |files| LocalCert::decode(identity, files));
         }
         self.checked = Instant::now();
     }
 
-    pub(super) fn own(&self) -> Option<&Own> {
+    pub(super) fn own(&self) -> Option<&LocalCert> {
         self.own.as_ref().map(|own| &*own.value)
     }
 
     /// The certificate for outgoing connections.
-    pub(super) fn dialling(&self) -> Option<&Own> {
+    pub(super) fn dialling(&self) -> Option<&LocalCert> {
         self.dialling.as_ref().map(|own| &*own.value).or(self.own())
     }
 
@@ -299,6 +299,10 @@ impl Current {
     }
 }
 
-fn verify_node(own: &Own, authorities: Option<Arc<Authorities>>, options: &TlsOptions) -> Result<(), Flaw> {
+fn verify_node(
+    own: &LocalCert,
+    authorities: Option<Arc<Authorities>>,
+    options: &TlsOptions,
+) -> Result<(), Flaw> {
     Verifier::new(authorities, options).check(own.chain()?, Some(NODE_NAME), UnixTime::now())
 }

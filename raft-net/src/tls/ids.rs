@@ -25,7 +25,7 @@ const LONG_TAG: u8 = 0x1f;
 const STAND_IN: u8 = 39;
 
 /// The libraries decode no id below this depth.
-const DEEPEST: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 /// The part of a certificate that contains an element.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl Decodable {
     /// Returns `None` if the copy keeps the contents of an element.
     fn contents(&mut self, tag: u8, contents: &[u8], place: Place, depth: usize) -> Option<Vec<u8>> {
         match (place, tag) {
-            _ if depth > DEEPEST => None,
+            _ if depth > MAX_DEPTH => None,
             (Place::ExtensionValue, OBJECT_IDENTIFIER | REGISTERED_ID) => stand_in(contents),
             (_, OBJECT_IDENTIFIER) => {
                 let stand_in = stand_in(contents)?;
@@ -168,7 +168,7 @@ mod tests {
             }
             der
         };
-        assert_ne!(copy(&nested(DEEPEST)), nested(DEEPEST));
+        assert_ne!(copy(&nested(MAX_DEPTH)), nested(MAX_DEPTH));
         assert_eq!(copy(&nested(10_000)), nested(10_000));
     }
 }

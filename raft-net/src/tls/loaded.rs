@@ -65,14 +65,14 @@ impl fmt::Debug for File {
 
 /// A local certificate with its key.
 #[derive(Debug)]
-pub(super) struct Own {
+pub(super) struct LocalCert {
     pub(super) path: PathBuf,
     /// Not empty. A chain that this crate cannot decode is still sent, because other programs may accept it.
     chain: Result<Vec<Certificate>, Flaw>,
     pub(super) resolver: Arc<SingleCertAndKey>,
 }
 
-impl Own {
+impl LocalCert {
     /// `files` are those of the identity.
     pub(super) fn decode(identity: &Identity, files: &[File]) -> Result<Self, TlsError> {
         let (path, sent, key): (_, Vec<CertificateDer<'_>>, _) = match &identity.0 {

@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use super::Tls;
-use super::loaded::Own;
+use super::loaded::LocalCert;
 
 impl Tls {
     /// Describes an outdated revocation list, and each local certificate whose key can sign others. Each text names the
@@ -28,7 +28,7 @@ impl Tls {
 }
 
 /// A self-signed certificate is an authority only where an operator has listed it as one.
-fn signs_others(own: &Own) -> Option<String> {
+fn signs_others(own: &LocalCert) -> Option<String> {
     let first = own.chain().ok()?.first()?;
     let is_issuer = first.is_authority() && first.has_key_usage_of_issuer() && !first.names_as_issuer(first);
     is_issuer.then(|| {

@@ -13,11 +13,11 @@ use crate::transport::dialing::Attempt;
 use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::{Call, Dialed, Process, Purpose};
 use crate::transport::handshake::{Hello, Lane, Refusal, Refused};
-use crate::transport::places::{Claim, Holder, Inquiry, RefusedCopy};
+use crate::transport::places::{Claim, Holder, Probe, RefusedCopy};
 use crate::transport::shared::{Shared, State};
 
 /// A member that needs longer to answer at its place counts as gone. A member that has moved waits for that.
-const INQUIRY_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The process that has answered a connection of this node.
 pub(super) struct Responder {
@@ -101,14 +101,13 @@ impl Shared {
     }
 
     async fn check(&self, claim: Claim) -> Result<(), Refusal> {
-        let inquiry = {
+        let probe = {
             let state = self.state();
-            state.directory.register.inquiry(&claim, state.connected_process(claim.member))
+            state.directory.register.probe(&claim, state.connected_process(claim.member))
         };
-        let Some(inquiry) = inquiry else { return Ok(()) };
-        let limit = INQUIRY_TIMEOUT.min(self.options.handshake_timeout / 2);
-        let answered =
-            timeout(limit, Box::pin(self.greet_member(claim.member, &inquiry))).await.ok().flatten();
+        let Some(probe) = probe else { return Ok(()) };
+        let limit = PROBE_TIMEOUT.min(self.options.handshake_timeout / 2);
+        let answered = timeout(limit, Box::pin(self.greet_member(claim.member, &probe))).await.ok().flatten();
         let holder = answered.map(|responder| Holder {
             incarnation: responder.process.map(|process| process.incarnation),
             descent: responder.process.and_then(|process| process.descent),
@@ -121,11 +120,7 @@ impl Shared {
     }
 
     /// Returns `None` unless this member of this cluster answers, and is not fenced.
-    async fn greet_member(
-        &self,
-        member: NodeId,
-        Inquiry { address, resolved }: &Inquiry,
-    ) -> Option<Responder> {
+    async fn greet_member(&self, member: NodeId, Probe { address, resolved }: &Probe) -> Option<Responder> {
         let hello = self.hello(Lane::Greeting, None);
         let connector = self.connector_for(member);
         let process = self.process(&self.state());
@@ -209,17 +204,17 @@ pub(super) async fn present_while_fenced(shared: Arc<Shared>) {
 
 /// Greets the recorded addresses from which members have moved, until the future is dropped. If all members have
 /// moved, an old machine reaches none of them, so no call reveals it before it could take the place again.
-pub(super) async fn watch_left_addresses(shared: Arc<Shared>) {
+pub(super) async fn watch_vacated_addresses(shared: Arc<Shared>) {
     loop {
         sleep(shared.options.backoff.longest).await;
-        let left = shared.state().directory.register.left_addresses();
+        let left = shared.state().directory.register.vacated_addresses();
         let mut greetings = JoinSet::new();
         for (member, address) in left {
             let shared = Arc::clone(&shared);
             greetings.spawn(async move {
-                let inquiry = Inquiry { address, resolved: None };
-                let responder = shared.greet_member(member, &inquiry).await?;
-                shared.check_answer(&inquiry.address, &responder).await.ok()
+                let probe = Probe { address, resolved: None };
+                let responder = shared.greet_member(member, &probe).await?;
+                shared.check_answer(&probe.address, &responder).await.ok()
             });
         }
         greetings.join_all().await;

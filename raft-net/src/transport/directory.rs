@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::transport::handshake::rules::Receiver;
 use crate::transport::handshake::{Hello, Lane, Local};
 use crate::transport::peers::ForeignCaller;
-use crate::transport::places::Register;
+use crate::transport::places::PlaceRegistry;
 
 /// What this node knows about itself and its peers. Does no I/O.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(crate) struct Directory {
     further: BTreeMap<NodeId, Vec<String>>,
     /// The address at which each peer has last answered.
     reached: BTreeMap<NodeId, String>,
-    pub(super) register: Register,
+    pub(super) register: PlaceRegistry,
     foreign_caller: Option<ForeignCaller>,
 }
 
@@ -47,7 +47,7 @@ struct Caller {
 }
 
 impl Directory {
-    pub(crate) fn new(local: Local, register: Register) -> Self {
+    pub(crate) fn new(local: Local, register: PlaceRegistry) -> Self {
         Self {
             local,
             greeted: None,

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::connector::{Connector, Listener};
 use crate::transport::cancellation::{CancelOnDrop, spawn_cancellable};
-use crate::transport::copies::{present_while_fenced, watch_left_addresses};
+use crate::transport::copies::{present_while_fenced, watch_vacated_addresses};
 use crate::transport::handshake::Local;
 use crate::transport::incoming::accept_callers;
 use crate::transport::options::{ExtraOptions, Options};
@@ -113,7 +113,7 @@ impl NetTransport {
         let shared = Shared::new(local, options, extra, connector, events);
         let accepting = spawn_cancellable(&shared.runtime, accept_callers(Arc::clone(&shared), listener));
         let searching = spawn_cancellable(&shared.runtime, search(Arc::clone(&shared)));
-        let watching = spawn_cancellable(&shared.runtime, watch_left_addresses(Arc::clone(&shared)));
+        let watching = spawn_cancellable(&shared.runtime, watch_vacated_addresses(Arc::clone(&shared)));
         let presenting = spawn_cancellable(&shared.runtime, present_while_fenced(Arc::clone(&shared)));
         Self { shared, _tasks: [accepting, searching, watching, presenting] }
     }

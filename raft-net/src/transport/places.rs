@@ -90,7 +90,7 @@ pub(super) struct Holder {
 }
 
 /// Where to ask for the holder of a place.
-pub(super) struct Inquiry {
+pub(super) struct Probe {
     pub(super) address: String,
     /// The result of the last lookup. A new lookup can be slow, and can already lead to the other process.
     pub(super) resolved: Option<String>,
@@ -114,12 +114,12 @@ struct Member {
 
 /// The places of all members.
 #[derive(Debug)]
-pub(crate) struct Register {
+pub(crate) struct PlaceRegistry {
     members: BTreeMap<NodeId, Member>,
     lineage: Lineage,
 }
 
-impl Register {
+impl PlaceRegistry {
     pub(super) fn new(Places(places): Places, lineage: Lineage) -> Self {
         let members = places.into_iter().map(|(id, place)| (id, Member { place, ..Member::default() }));
         Self { members: members.collect(), lineage }
@@ -169,7 +169,7 @@ impl Register {
     }
 
     /// The recorded addresses from which members have moved away. Their old machines can start again.
-    pub(super) fn left_addresses(&self) -> Vec<(NodeId, String)> {
+    pub(super) fn vacated_addresses(&self) -> Vec<(NodeId, String)> {
         let places = self.members.iter().map(|(id, member)| (*id, &member.place));
         let left = places.filter(|(_, place)| place.current != place.recorded && !place.expects_move);
         left.map(|(id, place)| (id, place.recorded.clone())).collect()
@@ -238,7 +238,7 @@ impl Register {
     }
 
     /// Returns `None` if the claim needs no check. `connected` is the process from which this node has connections.
-    pub(super) fn inquiry(&self, claim: &Claim, connected: Option<Incarnation>) -> Option<Inquiry> {
+    pub(super) fn probe(&self, claim: &Claim, connected: Option<Incarnation>) -> Option<Probe> {
         let Member { place, serving, .. } = self.members.get(&claim.member)?;
         let is_serving = serving.as_ref().is_some_and(|(incarnation, _)| *incarnation == claim.incarnation);
         if is_serving || connected == Some(claim.incarnation) {
@@ -249,10 +249,10 @@ impl Register {
             return None;
         }
         let resolved = serving.as_ref().map(|(_, resolved)| resolved.clone());
-        Some(Inquiry { address: place.current.clone(), resolved })
+        Some(Probe { address: place.current.clone(), resolved })
     }
 
-    /// Decides a claim. `holder` is the result of its [`inquiry`](Self::inquiry).
+    /// Decides a claim. `holder` is the result of its [`probe`](Self::probe).
     pub(super) fn judge(
         &mut self,
         claim: Claim,
@@ -337,7 +337,7 @@ mod tests {
 
     const ID: NodeId = NodeId::new(1).unwrap();
 
-    fn record(register: &mut Register, address: &str) {
+    fn record(register: &mut PlaceRegistry, address: &str) {
         let member = configuration::Member {
             id: ID,
             role: MemberRole::Voter,
@@ -349,14 +349,14 @@ mod tests {
         register.follow(&Configuration::new(1, vec![member]).unwrap());
     }
 
-    fn member_at(address: &str) -> Register {
-        let mut register = Register::new(Places::default(), Lineage::default());
+    fn member_at(address: &str) -> PlaceRegistry {
+        let mut register = PlaceRegistry::new(Places::default(), Lineage::default());
         record(&mut register, address);
         register
     }
 
     /// Lets a process call twice from `address`, while another one announces `holder` at the place.
-    fn admits(register: &mut Register, address: &str, holder: Option<&str>) -> bool {
+    fn admits(register: &mut PlaceRegistry, address: &str, holder: Option<&str>) -> bool {
         let claim =
             Claim { member: ID, incarnation: Incarnation(2), descent: None, address: address.to_owned() };
         let holder = holder.map(|address| Holder {
@@ -379,7 +379,7 @@ mod tests {
         let stored = postcard::to_stdvec(&register.places()).unwrap();
         assert_eq!(stored, b"\x01\x01\x03a:1\x03a:1\x00\x01\x03b:1\x00", "the stored form must not change");
 
-        let mut register = Register::new(postcard::from_bytes(&stored).unwrap(), register.lineage());
+        let mut register = PlaceRegistry::new(postcard::from_bytes(&stored).unwrap(), register.lineage());
         record(&mut register, "a:1");
         assert!(!admits(&mut register, "b:1", None));
         assert!(admits(&mut register, "c:1", None));
@@ -392,7 +392,7 @@ mod tests {
     fn the_old_machine_of_a_moved_member_is_a_copy_at_the_recorded_address() {
         let mut register = member_at("a:1");
         register.reach(ID, "b:1", None);
-        assert_eq!(register.left_addresses(), [(ID, "a:1".to_owned())]);
+        assert_eq!(register.vacated_addresses(), [(ID, "a:1".to_owned())]);
         assert!(!admits(&mut register, "a:1", Some("b:1")));
         assert!(!admits(&mut register, "a:1", None));
         register.admit_recorded(ID);
@@ -432,7 +432,7 @@ mod tests {
         assert!(register.talks_to(other));
         assert!(register.fence(ID, "a:1", "c:1"));
 
-        let mut register = Register::new(register.places(), register.lineage());
+        let mut register = PlaceRegistry::new(register.places(), register.lineage());
         assert!(register.talks_to(ID));
         assert!(!register.unfence(other));
         assert!(!register.talks_to(other));

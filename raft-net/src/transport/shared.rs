@@ -29,7 +29,7 @@ use crate::transport::lineage::Lineage;
 use crate::transport::link::Link;
 use crate::transport::log_once::LogOnce;
 use crate::transport::options::{ExtraOptions, Options};
-use crate::transport::places::Register;
+use crate::transport::places::PlaceRegistry;
 use crate::transport::snapshot_transfer::Transfers;
 use crate::transport::statistics::{Statistics, StatisticsByPeer};
 
@@ -123,7 +123,7 @@ impl Shared {
             publish(channel, lineage.clone());
         }
         let state = State {
-            directory: Directory::new(local, Register::new(places.unwrap_or_default(), lineage)),
+            directory: Directory::new(local, PlaceRegistry::new(places.unwrap_or_default(), lineage)),
             transfers: Transfers::default(),
             links: BTreeMap::new(),
             incoming: BTreeMap::new(),
