@@ -30,6 +30,7 @@ use raft_core::storage::{LogEvent, Sink};
 
 use crate::directory::{Created, Directory};
 use crate::error::{Action, IoFailure};
+use crate::free_space::FreeSpace;
 use crate::page::page_multiple;
 use crate::reserve::Reserve;
 use crate::segment::Segment;
@@ -276,15 +277,13 @@ impl<F: Fs> Background<F> {
 
     /// Whether the `required` bytes are free. `required` gets the part of `reserve` that no reusable file covers.
     fn has_free_space(&self, reserve: u64, required: impl Fn(u64) -> u64) -> Result<bool, IoFailure> {
-        let free_before = self.0.directory.available()?;
-        if free_before >= required(reserve) {
+        let directory = &self.0.directory;
+        if directory.available()? >= required(reserve) {
             return Ok(true);
         }
-        // A file can grow or disappear during the measurement. With the smaller of the two readings, its bytes
-        // never count as both free and reusable.
-        let reusable = self.0.reserve.measure_reusable();
-        let free = free_before.min(self.0.directory.available()?);
-        Ok(free >= required(reserve.saturating_sub(reusable)))
+        // An earlier measurement will not do: a file that was removed since would count as both free and reusable.
+        let space = FreeSpace::measure(|| directory.available(), || self.0.reserve.measure_reusable())?;
+        Ok(space.min_free >= required(reserve.saturating_sub(space.reusable)))
     }
 
     /// Deletes segment files kept for reuse. The log keeps n of them only if the free space is at least

@@ -21,6 +21,7 @@ mod compat;
 mod directory;
 mod durable;
 mod error;
+mod free_space;
 mod index;
 mod inspect;
 mod log;
@@ -45,6 +46,8 @@ mod writer;
 
 pub use batch::{BatchFault, BatchKind};
 pub use error::{Action, Damage, IoFailure, OpenError, ReadError, WriteError};
+#[doc(hidden)]
+pub use free_space::FreeSpace;
 #[doc(hidden)]
 pub use inspect::salvage::{Salvage, salvage};
 pub use inspect::{DamagedEntries, Inspection, MetadataContents, SegmentContents, inspect, inspect_metadata};

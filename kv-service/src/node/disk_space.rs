@@ -17,7 +17,7 @@ use std::time::Duration;
 use raft_core::fs::Fs;
 use raft_core::node::NodeHandle;
 use raft_core::state_machine::StateMachine;
-use raft_log::Reserve;
+use raft_log::{FreeSpace, Reserve};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
@@ -59,9 +59,9 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
             cache.expire();
         }
         match cache.read(&fs, &dir, status.next_snapshot_bytes).await {
-            Ok(Space { free, reusable }) => {
+            Ok(FreeSpace { max_free, reusable, .. }) => {
                 // A file system without a size limit has the largest possible free space.
-                let available = free.saturating_add(reusable);
+                let available = max_free.saturating_add(reusable);
                 log.set(match status.raft.has_lost_snapshot() {
                     true => RESERVE_FOR_REPLACEMENT,
                     false => status.next_snapshot_bytes,
@@ -173,14 +173,6 @@ impl SnapshotPacer {
     }
 }
 
-/// The disk space that the next snapshot can use, in bytes.
-#[derive(Clone, Copy)]
-struct Space {
-    free: u64,
-    /// See [`raft_snapshot::reusable_bytes`].
-    reusable: u64,
-}
-
 /// Whether the node's own writes cannot bring the free space near any threshold within [`AMPLE_PAUSE`].
 const fn is_ample(free: u64, needed: u64) -> bool {
     free.saturating_sub(AMPLE_BYTES) / 4 > needed
@@ -189,7 +181,7 @@ const fn is_ample(free: u64, needed: u64) -> bool {
 /// Reuses a recent measurement while space is ample.
 #[derive(Default)]
 struct SpaceCache {
-    last: Option<(Instant, Space)>,
+    last: Option<(Instant, FreeSpace)>,
 }
 
 impl SpaceCache {
@@ -198,11 +190,11 @@ impl SpaceCache {
     }
 
     /// `needed` is the expected size of the next snapshot.
-    async fn read(&mut self, fs: &impl Fs, dir: &Path, needed: u64) -> io::Result<Space> {
+    async fn read(&mut self, fs: &impl Fs, dir: &Path, needed: u64) -> io::Result<FreeSpace> {
         let now = Instant::now();
         if let Some((measured_at, space)) = self.last
             && now < measured_at + AMPLE_PAUSE
-            && is_ample(space.free, needed)
+            && is_ample(space.max_free, needed)
         {
             return Ok(space);
         }
@@ -213,14 +205,10 @@ impl SpaceCache {
 }
 
 /// Measures the disk space on another thread, because a slow disk must not delay heartbeats.
-async fn measure(fs: impl Fs, dir: PathBuf) -> io::Result<Space> {
+async fn measure(fs: impl Fs, dir: PathBuf) -> io::Result<FreeSpace> {
     let measure = move || {
-        // A snapshot file can grow or disappear during the measurement. So the free space is read
-        // before and after `reusable_bytes`, and the larger value is used. The file's bytes are
-        // then counted at least once: as free or as reusable.
-        let before = fs.available(&dir)?;
-        let reusable = raft_snapshot::reusable_bytes(&dir.join(SNAPSHOTS), &fs);
-        Ok(Space { free: before.max(fs.available(&dir)?), reusable })
+        let reusable = || raft_snapshot::reusable_bytes(&dir.join(SNAPSHOTS), &fs);
+        FreeSpace::measure(|| fs.available(&dir), reusable)
     };
     spawn_blocking(measure).await?
 }
@@ -288,13 +276,14 @@ fn report(dir: &Path, is_low: bool) {
 
 #[cfg(test)]
 mod tests {
-    use super::{Demand, DiskSpace, Duration, Instant, Sizes, SnapshotPacer, Space, SpaceCache};
+    use super::{Demand, DiskSpace, Duration, FreeSpace, Instant, Sizes, SnapshotPacer, SpaceCache};
 
     #[tokio::test(start_paused = true)]
     async fn only_a_recent_measurement_of_ample_space_is_reused() {
         let dir = tempfile::tempdir().unwrap();
         let is_reused = async |free: u64, needed: u64, age_ms: u64| {
-            let mut cache = SpaceCache { last: Some((Instant::now(), Space { free, reusable: 7 })) };
+            let space = FreeSpace::measure(|| Ok::<_, ()>(free), || 7).unwrap();
+            let mut cache = SpaceCache { last: Some((Instant::now(), space)) };
             tokio::time::advance(Duration::from_millis(age_ms)).await;
             cache.read(&raft_core::fs::StdFs, dir.path(), needed).await.unwrap().reusable == 7
         };

@@ -1,0 +1,50 @@
+//! Measures the disk space available to the next snapshot, for the log and for a node's low-space alarm.
+//!
+//! That space is the free bytes plus the *reusable* bytes: those of obsolete and partial snapshots. Such a file can
+//! grow or disappear during the measurement, so the free space is read both before and after the files are listed.
+
+/// One measurement, in bytes.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct FreeSpace {
+    /// The smaller reading, with which no byte counts as both free and reusable. The log uses this value, so that it
+    /// never takes the snapshot's space.
+    pub min_free: u64,
+    /// The larger reading, with which every byte counts at least once. The alarm uses this value to avoid false alarms.
+    pub max_free: u64,
+    /// See [`Reserve::count_reusable`](crate::Reserve::count_reusable).
+    pub reusable: u64,
+}
+
+impl FreeSpace {
+    /// Calls `free` before and after `reusable`.
+    ///
+    /// # Errors
+    /// The first error from `free`.
+    pub fn measure<E>(free: impl Fn() -> Result<u64, E>, reusable: impl FnOnce() -> u64) -> Result<Self, E> {
+        let before = free()?;
+        let reusable = reusable();
+        let after = free()?;
+        Ok(Self { min_free: before.min(after), max_free: before.max(after), reusable })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::FreeSpace;
+
+    #[test]
+    fn the_readings_bracket_a_file_that_changes_during_the_measurement() {
+        for (before, after) in [(100, 130), (130, 100)] {
+            let free = Cell::new(before);
+            let list_files = || {
+                free.set(after);
+                30
+            };
+            let space = FreeSpace::measure(|| Ok::<_, ()>(free.get()), list_files).unwrap();
+            assert_eq!((space.min_free, space.max_free, space.reusable), (100, 130, 30));
+        }
+    }
+}
