@@ -24,6 +24,7 @@ use crate::segment::{EIO, FIRST_BATCH, Header, Segment};
 const ANY_NODE: NodeId = NodeId::new(1).expect("not zero");
 
 /// The readable part of a log.
+#[non_exhaustive]
 pub struct Salvage<F: Fs> {
     /// The node that has written the log, if any file still names it.
     pub node_id: Option<NodeId>,
