@@ -43,7 +43,7 @@ const INTRODUCTION: &str = "\
 
 `cargo xtask bugs --table docs/seeded-bugs.md` creates this table. The command fails if no check detects a bug.
 
-The files `tests/seeded-bugs.txt` of raft-core, raft-log and raft-snapshot list the bugs. The command plants one bug at a time. The
+The files `tests/seeded-bugs.txt` of raft-core, raft-log and raft-snapshot describe the bugs. The command plants one bug at a time. The
 simulator then runs seeds from 0 on until a check fails. If the bug is in a store, the simulation uses the real stores.
 
 * *Noticed by* is the rule that was broken, see `raft_core::testing::rules::Rule`.
@@ -113,7 +113,7 @@ fn seeds_of_table() -> Result<BTreeMap<String, u64>> {
     let seed = |line: &str| {
         let mut columns = line.split('|').map(str::trim).skip(1);
         let name = columns.next()?.to_owned();
-        Some((name, columns.nth(2)?.parse::<u64>().ok()?.checked_sub(1)?))
+        Some((name, columns.nth(1)?.parse::<u64>().ok()?.checked_sub(1)?))
     };
     Ok(table.lines().filter_map(seed).collect())
 }
@@ -147,15 +147,14 @@ fn hunt<'a>(copy: &Copy, planted: &'a Planted, first: Option<u64>, seeds: u64) -
 }
 
 fn describe(fates: &[Fate<'_>]) -> String {
-    let mut text =
-        String::from("| bug | what it does | noticed by | seeds | steps |\n|---|---|---|---:|---:|\n");
+    let mut text = String::from("| bug | noticed by | seeds | steps |\n|---|---|---:|---:|\n");
     for Fate { planted: Planted { bug, .. }, noticed, steps, .. } in fates {
         let (check, seeds) = match noticed {
             Some((check, seeds)) => (check.as_str(), seeds.to_string()),
             None => ("**not noticed**", String::new()),
         };
         let steps = steps.map_or_else(String::new, |steps| steps.to_string());
-        _ = writeln!(text, "| {} | {} | {check} | {seeds} | {steps} |", bug.name, bug.rule);
+        _ = writeln!(text, "| {} | {check} | {seeds} | {steps} |", bug.name);
     }
     let mut seeds: Vec<u64> = fates.iter().filter_map(|fate| Some(fate.noticed.as_ref()?.1)).collect();
     seeds.sort_unstable();
