@@ -50,6 +50,8 @@ mod options;
 pub mod protocol;
 mod response;
 mod routing;
+#[doc(hidden)]
+pub mod stall;
 #[cfg(feature = "format")]
 #[doc(hidden)]
 pub mod system_memory;

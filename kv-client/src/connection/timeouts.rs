@@ -1,4 +1,4 @@
-//! Decides how long a request may stay unanswered on a live connection.
+//! Applies the [`StallRule`] to the native protocol: how long a request may stay unanswered on a live connection.
 //!
 //! Invariant (no resend in transit): An attempt times out on inactivity, not on age. A connection is ordered, so
 //! a second copy of a request would only queue behind the first.
@@ -12,6 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::deadline::Deadline;
+use crate::stall::StallRule;
 
 /// A working path uploads and commits at least this many bytes per attempt timeout: 131 kbit/s by default.
 pub(super) const MIN_TRANSFER_BYTES: usize = 32 * 1024;
@@ -67,9 +68,9 @@ impl Timeouts {
     pub(super) fn expires_at(&self, traffic: Traffic) -> Instant {
         let periods = u32::try_from(traffic.unanswered_bytes / MIN_TRANSFER_BYTES).unwrap_or(u32::MAX);
         let transfer = self.inactivity.saturating_mul(periods).min(MAX_TRANSFER_TIME);
-        let inactive_at = Deadline::starting_at(traffic.replied_at, self.inactivity).ends_at;
-        let extended = inactive_at.max(self.attempt.ends_at) + traffic.round_trip + transfer;
-        self.deadline.map_or(extended, |deadline| deadline.min(extended))
+        let attempt_left = self.attempt.ends_at.saturating_duration_since(traffic.replied_at);
+        let idle_timeout = self.inactivity.max(attempt_left).saturating_add(traffic.round_trip + transfer);
+        StallRule { idle_timeout, deadline: self.deadline }.expires_at(traffic.replied_at)
     }
 
     /// The timeout that the node counts from the arrival of the request. Never 0, which selects its default.

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::body::{Body, Bytes, Incoming};
 use hyper::client::conn::http1;
@@ -14,9 +14,10 @@ use hyper_util::rt::TokioIo;
 use kv_client::browsing::TOOL_HEADER;
 use kv_client::command::AccessError;
 use kv_client::protocol::{Credentials, Refusal};
+use kv_client::stall::StallRule;
 use kv_client::{Cause, Connector, Error, NodeError, Problem};
 use serde::de::DeserializeOwned;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::clients::connector;
 use crate::options::Global;
@@ -51,23 +52,12 @@ impl Server<'_> {
 
     /// Waits for the next bytes of a page. `--timeout` applies to a hung node, but not to one that is still working.
     async fn wait<T>(&self, bytes: impl Future<Output = T>) -> Result<T> {
-        tokio::select! {
-            biased;
-            arrived = timeout(STALL_TIMEOUT.max(self.global.timeout), bytes) => Ok(arrived?),
-            () = self.hangs() => bail!("no response within {:?}", self.global.timeout),
-        }
+        let idle_timeout = self.global.timeout;
+        let deadline = Instant::now().checked_add(STALL_TIMEOUT.max(idle_timeout));
+        Ok(StallRule { idle_timeout, deadline }.wait(bytes, self.global.grace(), || self.probe()).await?)
     }
 
-    /// Completes when the node ignores a probe for `--timeout`. Even a refusal shows that it runs.
-    async fn hangs(&self) {
-        loop {
-            sleep(self.global.grace()).await;
-            if timeout(self.global.timeout, self.probe()).await.is_err() {
-                return;
-            }
-        }
-    }
-
+    /// Even a refused probe shows that the node is not hung.
     async fn probe(&self) -> Result<()> {
         let request = Request::get("/version").header(HOST, self.endpoint).body(String::new())?;
         self.connect().await?.send_request(request).await?;

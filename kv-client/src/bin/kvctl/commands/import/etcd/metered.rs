@@ -3,51 +3,43 @@
 //! Bytes are counted per connection, because a small response can queue behind the events of the watch.
 
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use kv_client::stall::{StallRule, Stalled};
 use kv_client::{BoxStream, Connector};
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf, join, split};
-use tokio::time::error::Elapsed;
-use tokio::time::{Instant, timeout};
+use tokio::sync::watch;
 
 /// Fewer bytes than this are no progress: a hung server may still send HTTP/2 pings.
 const PROGRESS_BYTES: usize = 1024;
 
-const CHECKS_PER_TIMEOUT: u32 = 10;
-
 /// A connector that counts the bytes which its streams receive.
 pub(super) struct Metered {
     connector: Arc<dyn Connector>,
-    received: Arc<AtomicUsize>,
+    received: watch::Sender<usize>,
     pub(super) idle_timeout: Duration,
 }
 
 impl Metered {
     pub(super) fn new(connector: Arc<dyn Connector>, idle_timeout: Duration) -> Self {
-        Self { connector, received: Arc::default(), idle_timeout }
+        Self { connector, received: watch::Sender::new(0), idle_timeout }
     }
 
     /// Waits for `request`, and fails once the streams have made no progress for `idle_timeout`.
-    pub(super) async fn until_idle<T>(&self, request: impl Future<Output = T>) -> Result<T, Elapsed> {
-        let mut request = pin!(request);
-        let mut counted = self.received.load(Ordering::Relaxed);
-        let mut progress_at = Instant::now();
-        loop {
-            let result = timeout(self.idle_timeout / CHECKS_PER_TIMEOUT, &mut request).await;
-            let received = self.received.load(Ordering::Relaxed);
-            if received.wrapping_sub(counted) >= PROGRESS_BYTES {
-                counted = received;
-                progress_at = Instant::now();
-            }
-            if result.is_ok() || progress_at.elapsed() >= self.idle_timeout {
-                return result;
-            }
-        }
+    pub(super) async fn until_idle<T>(&self, request: impl Future<Output = T>) -> Result<T, Stalled> {
+        let rule = StallRule { idle_timeout: self.idle_timeout, deadline: None };
+        rule.wait(request, Duration::ZERO, || self.progress()).await
+    }
+
+    async fn progress(&self) {
+        let mut received = self.received.subscribe();
+        let before = *received.borrow();
+        // The channel cannot close, because `self` holds a sender.
+        drop(received.wait_for(|bytes| bytes.wrapping_sub(before) >= PROGRESS_BYTES).await);
     }
 }
 
@@ -55,14 +47,14 @@ impl Metered {
 impl Connector for Metered {
     async fn connect(&self, address: &str) -> io::Result<BoxStream> {
         let (reader, writer) = split(self.connector.connect(address).await?);
-        let reader = CountingReader { reader, received: Arc::clone(&self.received) };
+        let reader = CountingReader { reader, received: self.received.clone() };
         Ok(Box::new(join(reader, writer)))
     }
 }
 
 struct CountingReader {
     reader: ReadHalf<BoxStream>,
-    received: Arc<AtomicUsize>,
+    received: watch::Sender<usize>,
 }
 
 impl AsyncRead for CountingReader {
@@ -73,7 +65,10 @@ impl AsyncRead for CountingReader {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.reader).poll_read(context, buffer);
-        self.received.fetch_add(buffer.filled().len() - before, Ordering::Relaxed);
+        let count = buffer.filled().len() - before;
+        if count > 0 {
+            self.received.send_modify(|bytes| *bytes = bytes.wrapping_add(count));
+        }
         polled
     }
 }
@@ -81,7 +76,7 @@ impl AsyncRead for CountingReader {
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
-    use tokio::time::sleep;
+    use tokio::time::{Instant, sleep};
 
     use super::*;
 

@@ -16,10 +16,10 @@ use kv_client::etcd::etcdserverpb::{
 use kv_client::etcd::mvccpb::Event;
 use kv_client::grpc::{Call, Grpc, GrpcError};
 use kv_client::input::arguments::{items, without_return};
+use kv_client::stall::Stalled;
 use kv_client::tls::{Tls, TlsConnector, TlsFiles};
 use kv_client::{Connector, TcpConnector};
 use prost::Message;
-use tokio::time::error::Elapsed;
 use tokio::time::sleep;
 
 use super::leases::MAX_CONCURRENCY;
@@ -90,7 +90,7 @@ impl Source {
 
     /// Returns the answer to a call. After a timeout or a temporary error, reconnects and returns `None`,
     /// which tells the caller to retry.
-    async fn settle<A>(&mut self, answered: Result<Result<A, GrpcError>, Elapsed>) -> Result<Option<A>> {
+    async fn settle<A>(&mut self, answered: Result<Result<A, GrpcError>, Stalled>) -> Result<Option<A>> {
         match answered {
             Ok(Ok(answer)) => return Ok(Some(answer)),
             Ok(Err(error)) if !is_temporary(&error) => return Err(error).context("etcd"),

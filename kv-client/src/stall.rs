@@ -1,0 +1,107 @@
+//! Tells a slow server from a hung one.
+//!
+//! A request *stalls* when the server shows no activity for a timeout, or when an optional deadline passes. Its age
+//! alone never fails it, because a retry would only repeat a slow transfer. Each protocol defines its own activity:
+//!
+//! | protocol | activity | deadline |
+//! |---|---|---|
+//! | native | reply bytes, excluding keep-alives | the call's, except for watches and bulk transfers |
+//! | gRPC to etcd | more bytes than HTTP/2 pings account for | none |
+//! | HTTP | any response to a probe on a second connection | for each chunk of the response |
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::connection::deadline::Deadline;
+
+/// When to give up on a request.
+#[derive(Clone, Copy, Debug)]
+pub struct StallRule {
+    /// How long the server may show no activity.
+    pub idle_timeout: Duration,
+    /// When the request fails despite activity.
+    pub deadline: Option<Instant>,
+}
+
+/// The limit of a [`StallRule`] that a request exceeded.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Stalled {
+    /// The idle timeout.
+    #[error("no response within {0:?}")]
+    Idle(Duration),
+    /// The deadline.
+    #[error("timed out waiting for data")]
+    Deadline,
+}
+
+impl StallRule {
+    /// When the request stalls, if the last activity was at `active_at`.
+    pub(crate) fn expires_at(self, active_at: Instant) -> Instant {
+        self.capped(active_at, self.idle_timeout)
+    }
+
+    fn capped(self, start: Instant, wait: Duration) -> Instant {
+        let end = Deadline::starting_at(start, wait).ends_at;
+        self.deadline.map_or(end, |deadline| deadline.min(end))
+    }
+
+    /// Waits for `request`. Meanwhile, alternates between sleeping for `pause` and awaiting `next_activity`.
+    /// The pauses do not count as idle time.
+    ///
+    /// # Errors
+    /// The request stalled.
+    pub async fn wait<T, A: Future>(
+        self,
+        request: impl Future<Output = T>,
+        pause: Duration,
+        mut next_activity: impl FnMut() -> A,
+    ) -> Result<T, Stalled> {
+        let stall = async {
+            loop {
+                sleep_until(self.capped(Instant::now(), pause)).await;
+                let is_idle = timeout_at(self.expires_at(Instant::now()), next_activity()).await.is_err();
+                if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                    return Stalled::Deadline;
+                }
+                if is_idle {
+                    return Stalled::Idle(self.idle_timeout);
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            response = request => Ok(response),
+            stalled = stall => Err(stalled),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn activity_extends_a_request_until_its_deadline() {
+        let seconds = Duration::from_secs;
+        let idle_timeout = seconds(5);
+        for (case, response_after, activity_after, pause, deadline, expected, ends_after) in [
+            ("fast", 1, 999, 0, None, Ok(()), 1),
+            ("slow", 100, 4, 0, None, Ok(()), 100),
+            ("hung", 100, 6, 0, None, Err(Stalled::Idle(idle_timeout)), 5),
+            ("slow probes", 50, 4, 2, Some(60), Ok(()), 50),
+            ("ignored probe", 50, 999, 2, Some(60), Err(Stalled::Idle(idle_timeout)), 7),
+            ("active for too long", 100, 0, 7, Some(60), Err(Stalled::Deadline), 60),
+            ("short deadline", 100, 999, 0, Some(3), Err(Stalled::Deadline), 3),
+        ] {
+            let began = Instant::now();
+            let rule = StallRule { idle_timeout, deadline: deadline.map(|after| began + seconds(after)) };
+            let request = sleep(seconds(response_after));
+            let result = rule.wait(request, seconds(pause), || sleep(seconds(activity_after))).await;
+            assert_eq!((result, began.elapsed().as_secs()), (expected, ends_after), "{case}");
+        }
+    }
+}
