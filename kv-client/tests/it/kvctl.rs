@@ -430,6 +430,16 @@ fn a_line_that_cannot_be_imported_is_reported_with_its_number_and_the_reason() {
 }
 
 #[test]
+fn an_import_in_the_wrong_format_does_not_suggest_a_rerun() {
+    let bed = Bed::new();
+    for (format, input) in [("jsonl", "k,v\n"), ("jsonl", "{\"header\":{}}\n"), ("etcdctl", "k,v\n")] {
+        let run = bed.run(&["import", "--format", format, &bed.file("input", input)]);
+        assert!(!run.stderr.contains("run it again"), "{run:?}");
+        run.exits_with(1).says("nothing was imported");
+    }
+}
+
+#[test]
 fn an_export_that_fails_does_not_change_the_older_file() {
     let bed = Bed::new();
     bed.run(&["put", "k", "v"]).exits_with(0);

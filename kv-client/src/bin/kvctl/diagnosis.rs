@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 
 use kv_client::escape::printable;
 use kv_client::protocol::{HelloRefusal, NodeProblem, NodeReport, NodeStatus, Refusal, Role, Severity};
+use kv_client::tls::NODE_NAME;
 use kv_client::{Cause, Client, Error, NodeError, Problem};
 
 use crate::options::Global;
@@ -95,11 +96,21 @@ pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
     remedy(&ask_all(&client, global).await)
 }
 
-pub(crate) const CHECK_CREDENTIALS: &str = "A program answers, but TLS or the login fails. Check the --tls- \
-    options, and renew what has expired: see \"A certificate or an authority has expired\" in troubleshooting.md.";
+const CHECK_CREDENTIALS: &str = "The server is reachable, but TLS or the login fails. Check the --tls-* options \
+    and the credentials. For an expired certificate, see \"A certificate or an authority has expired\" in troubleshooting.md.";
 
-/// Whether a node answers, and one end refuses the other.
-pub(crate) fn is_refusal(error: &NodeError) -> bool {
+const CHECK_NODE_NAME: &str = "The node's certificate lacks the DNS name node.kvd. Add --tls-verify-host to verify \
+    its host name instead, or reissue the certificate with node.kvd.";
+
+/// Returns the remedy for a TLS or authentication failure, or `None` for any other error.
+pub(crate) fn credentials_remedy(error: &NodeError) -> Option<&'static str> {
+    // The TLS error type is private to raft-net, but its message quotes the expected name.
+    let lacks_name = error.problem.to_string().contains(&format!("not valid for name {NODE_NAME:?}"));
+    is_refusal(error).then_some(if lacks_name { CHECK_NODE_NAME } else { CHECK_CREDENTIALS })
+}
+
+/// Whether the node is reachable, but TLS or authentication failed.
+fn is_refusal(error: &NodeError) -> bool {
     match &error.problem {
         // A socket never reports invalid data, and no connect reads the end of a stream. Only TLS does.
         Problem::Unreachable(error) => {
@@ -115,13 +126,14 @@ pub(crate) fn is_refusal(error: &NodeError) -> bool {
 pub(crate) fn remedy(asked: &[StatusResult]) -> String {
     let answers = || answers(asked);
     let Some(newest) = newest(asked) else {
-        let remedy = match answers().next() {
-            None if asked.iter().any(|node| node.status.as_ref().is_err_and(is_refusal)) => CHECK_CREDENTIALS,
-            None => {
+        let refusal = asked.iter().find_map(|node| credentials_remedy(node.status.as_ref().err()?));
+        let remedy = match (answers().next(), refusal) {
+            (None, Some(remedy)) => remedy,
+            (None, None) => {
                 "check that kvd runs on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
                  --etcdctl, kvctl reads the variables of etcdctl instead, and uses port 2379"
             }
-            Some(_) => "the nodes that answer belong to no cluster: kvctl status shows why",
+            (Some(_), _) => "the nodes that answer belong to no cluster: kvctl status shows why",
         };
         return remedy.to_owned();
     };

@@ -16,9 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::snapshot::locked_out_users;
 use super::upgrade;
 use crate::diagnosis;
-use crate::diagnosis::{
-    CHECK_CREDENTIALS, Reach, StatusResult, ask_all, ask_all_directly, check_login, is_refusal,
-};
+use crate::diagnosis::{Reach, StatusResult, ask_all, ask_all_directly, check_login, credentials_remedy};
 use crate::exit::Kind;
 use crate::options::Global;
 
@@ -178,10 +176,10 @@ fn unreachable(asked: &[StatusResult], endpoints: &[String]) -> Vec<Finding> {
                 TWO_CLUSTERS,
             ),
             Problem::HelloRefused(HelloRefusal::NotReady { reason, .. }) => (reason.clone(), LOOK_UP),
-            other if is_refusal(error) => (format!("does not answer: {other}"), CHECK_CREDENTIALS),
             other => (
                 format!("does not answer: {other}"),
-                "Start the node. The end of its log shows why it has stopped.",
+                credentials_remedy(error)
+                    .unwrap_or("Start the node. The end of its log shows why it stopped."),
             ),
         };
         Finding::new(Some(address), problem, remedy)
@@ -410,6 +408,8 @@ impl fmt::Display for Finding {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use super::*;
 
     /// A healthy node, with 100 short durations in each histogram.
@@ -506,6 +506,24 @@ mod tests {
 
         (nodes[0].after.cluster_id, nodes[1].after.cluster_id) = (Some("a".into()), Some("b".into()));
         assert!(problems(&nodes)[0].contains("different clusters: a on n1, b on n2"));
+    }
+
+    #[test]
+    fn a_missing_node_name_is_not_blamed_on_expiry() {
+        for (reason, is_expired) in [("is not valid for name \"node.kvd\"", false), ("has expired", true)] {
+            let error = io::Error::new(
+                io::ErrorKind::InvalidData,
+                format!("the certificate \"CN=node.kvd\" {reason}"),
+            );
+            let address = "n1:7101".to_owned();
+            let status =
+                Err(NodeError { address: address.clone(), problem: Problem::Unreachable(error.into()) });
+            let asked = [StatusResult { address, status, problems: Vec::new(), reach: Reach::Direct }];
+            for remedy in [diagnosis::remedy(&asked), unreachable(&asked, &[]).remove(0).remedy] {
+                assert_eq!(remedy.contains("expired"), is_expired, "{remedy}");
+                assert_eq!(remedy.contains("--tls-verify-host"), !is_expired, "{remedy}");
+            }
+        }
     }
 
     #[test]

@@ -127,7 +127,15 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
     import.bar.finish_and_clear();
     let summary = import.summary(started.elapsed());
     if let Err(error) = read {
-        bail!(error.context(format!("import stopped early: {summary}; run it again to continue")));
+        let outcome = if error.is::<kv_client::Error>() {
+            format!("import stopped early: {summary}; run it again to continue")
+        } else if import.imported == 0 {
+            "cannot read the input, so nothing was imported (kvctl import --help lists the formats)"
+                .to_owned()
+        } else {
+            format!("import stopped early: {summary}; fix the input, then run it again to continue")
+        };
+        bail!(error.context(outcome));
     }
     println!("{summary}");
     if matches!(input, Input::Lines(Pairs { is_all_base64: true, .. })) && import.imported > 0 {
