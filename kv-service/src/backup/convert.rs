@@ -189,7 +189,7 @@ fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
     }
     let revision = backup.store.stats().revision;
     if let Some(used) =
-        backup.origin.as_ref().map(|origin| origin.unused.after).filter(|used| *used > revision)
+        backup.origin.as_ref().map(|origin| origin.floor.after).filter(|used| *used > revision)
     {
         text += &format!(
             "\n\nwarning: the cluster has used the revisions through {used}. So that etcd repeats none, restore with \

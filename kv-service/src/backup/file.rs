@@ -9,7 +9,7 @@ use kv_client::escape::printable;
 
 use super::etcd::directory::EtcdDirectory;
 use super::etcd::read as etcd;
-use super::unused::Unused;
+use super::revision_floor::RevisionFloor;
 use super::{BackupError, RestoreOptions, data_dir};
 use crate::backup::format::{self, ReadError};
 use crate::config::time;
@@ -37,7 +37,7 @@ pub(super) struct Origin {
     pub(super) cluster: String,
     pub(super) moment: Moment,
     /// Where the revisions of the new cluster can start.
-    pub(super) unused: Unused,
+    pub(super) floor: RevisionFloor,
 }
 
 impl fmt::Display for Origin {
@@ -63,7 +63,7 @@ impl Backup {
     /// [`BackupError`]: the file is not a backup, it is damaged, or it does not fit into the memory that the
     /// container has left.
     pub fn read(path: &Path) -> Result<Self, BackupError> {
-        Self::load_or_name_need(path, true, None)
+        Self::load_or_estimate_memory(path, true, None)
     }
 
     /// Like [`read`](Self::read), but ignores the hash of a snapshot of etcd. A copy of `member/snap/db` has none.
@@ -71,7 +71,7 @@ impl Backup {
     /// # Errors
     /// See [`read`](Self::read).
     pub fn read_without_hash(path: &Path) -> Result<Self, BackupError> {
-        Self::load_or_name_need(path, false, None)
+        Self::load_or_estimate_memory(path, false, None)
     }
 
     /// Like [`read`](Self::read), but does not load history that a [restore](super::restore_with) with these options
@@ -80,7 +80,7 @@ impl Backup {
     /// # Errors
     /// See [`read`](Self::read).
     pub fn read_for(path: &Path, options: &RestoreOptions, checks_hash: bool) -> Result<Self, BackupError> {
-        Self::load_or_name_need(path, checks_hash, Some(options))
+        Self::load_or_estimate_memory(path, checks_hash, Some(options))
     }
 
     /// Makes the checks of [`read`](Self::read), and returns a report. For a file, it holds the keys in memory, but
@@ -93,7 +93,7 @@ impl Backup {
     }
 
     /// If the store does not fit, a second pass without the values finds its size.
-    fn load_or_name_need(
+    fn load_or_estimate_memory(
         path: &Path,
         checks_hash: bool,
         restore: Option<&RestoreOptions>,

@@ -10,11 +10,11 @@ mod file;
 pub(crate) mod format;
 mod options;
 mod restore;
+mod revision_floor;
 pub(crate) mod salvage;
 pub(crate) mod sending;
 #[cfg(test)]
 mod tests;
-mod unused;
 
 use std::io;
 use std::path::PathBuf;
@@ -33,7 +33,7 @@ pub(crate) use restore::LONG_REVISION_ADVICE;
 #[cfg(all(test, tokio_unstable, feature = "slow-tests"))]
 pub(crate) use restore::restored_state;
 pub use restore::{NewNode, Restored, restore, restore_with};
-pub(crate) use unused::warning_of_clock;
+pub(crate) use revision_floor::warning_of_clock;
 
 /// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -9,7 +9,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{ClusterId, EntryId, LogIndex, Term};
 use raft_log::LogOptions;
 
-use super::unused::{Unused, warning_of_clock};
+use super::revision_floor::{RevisionFloor, warning_of_clock};
 use super::{Backup, BackupError, RestoreOptions};
 use crate::INITIAL_CLUSTER_VERSION;
 use crate::membership::restored::{Seed, write_state};
@@ -138,8 +138,9 @@ pub fn restore_with(
 /// Makes a moment that is restored with the options of `etcdutl` start after all revisions in its target.
 fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
     let mut options = options.clone();
-    let unused = backup.origin.as_ref().map(|origin| origin.unused);
-    if let Some(Unused { after, unique, .. }) = unused.filter(|_| options.keeps_revisions(backup.is_of_etcd))
+    let floor = backup.origin.as_ref().map(|origin| origin.floor);
+    if let Some(RevisionFloor { after, unique, .. }) =
+        floor.filter(|_| options.keeps_revisions(backup.is_of_etcd))
     {
         let first = match options.bump_revision {
             // All members must choose the same revision, even if the target grows between their restores.
@@ -156,7 +157,7 @@ fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOpt
 fn time_for_revision(backup: &Backup, options: &RestoreOptions) -> Option<u64> {
     match &backup.origin {
         _ if options.bump_revision > 0 || options.initial_cluster.len() > 1 => None,
-        Some(origin) => Some(origin.unused.newest_ms),
+        Some(origin) => Some(origin.floor.newest_ms),
         None if options.keeps_revisions(backup.is_of_etcd) => None,
         None => Some(backup.store.stats().revision / 1000),
     }
@@ -186,7 +187,7 @@ pub(crate) fn restored_state(backup: Backup, options: &RestoreOptions) -> Store 
 
 /// Returns the state with a revision that no other cluster has used.
 fn start_new(Backup { mut store, origin, .. }: Backup) -> Store {
-    let bump = origin.map(|origin| origin.unused.unique - store.stats().revision);
+    let bump = origin.map(|origin| origin.floor.unique - store.stats().revision);
     store.start_new_cluster(INITIAL_CLUSTER_VERSION, bump);
     store
 }

@@ -25,7 +25,7 @@ const SPARE_LENGTHS: u64 = 3;
 /// The spool is synced after this many bytes, so that it neither delays the log nor fills the page cache.
 const SYNCED_BYTES: u64 = 4 << 20;
 
-const UNBOUNDED: &str = "the backup is read more slowly than the keys change, and neither the memory nor the disk of the \
+const READER_TOO_SLOW: &str = "the backup is read more slowly than the keys change, and neither the memory nor the disk of the \
     node has room for its rest: read faster, or free four times the size of the backup on that disk";
 
 pub(crate) struct Sending<'a> {
@@ -105,8 +105,8 @@ impl<'a> Sending<'a> {
     /// Waits a short time until the reader takes a part. Fails if the node has no memory for a longer wait.
     fn reserve(&self) -> io::Result<Option<Permit<'_, Vec<u8>>>> {
         if self.copy.is_too_large() {
-            tracing::warn!("{UNBOUNDED}");
-            return Err(io::Error::new(io::ErrorKind::OutOfMemory, UNBOUNDED));
+            tracing::warn!("{READER_TOO_SLOW}");
+            return Err(io::Error::new(io::ErrorKind::OutOfMemory, READER_TOO_SLOW));
         }
         let reserved = async { timeout(COPY_CHECK_INTERVAL, self.sender.reserve()).await };
         Handle::current().block_on(reserved).ok().transpose().map_err(cancelled)

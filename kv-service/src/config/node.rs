@@ -71,15 +71,6 @@ impl NodeConfig {
         }
     }
 
-    /// Points `dir` at the node's own files, which etcd's layout keeps in a subdirectory. A takeover changes the layout,
-    /// so this comes after it.
-    pub(crate) fn locate_data(&mut self) {
-        self.dir = layout::data(&self.dir);
-        if let Some(backup) = &mut self.backup {
-            backup.data_dir.clone_from(&self.dir);
-        }
-    }
-
     /// Fits the log of a small store into an eighth of the memory, for a data directory on tmpfs.
     pub(crate) fn fit_log(&mut self) {
         let limit = self.memory.limit;

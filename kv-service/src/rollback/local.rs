@@ -9,7 +9,7 @@ use raft_core::types::ClusterId;
 
 use super::Outcome;
 use super::directories::Directories;
-use super::plan::{Own, Wal};
+use super::plan::{LocalMember, Wal};
 use super::position::{Log, Member, NO_CLUSTER, Position};
 use super::swap::RECEIPT;
 use crate::backup::etcd::directory::EtcdDirectory;
@@ -25,13 +25,13 @@ use crate::takeover::fence::Fence;
 pub(super) fn examine(
     directories: &Directories,
     settings: &RollbackConfig,
-) -> Outcome<(Own, Option<Backup>)> {
+) -> Outcome<(LocalMember, Option<Backup>)> {
     let dir = &directories.data;
     match Contents::of(dir) {
         Contents::Etcd => Ok((examine_etcd(directories)?, None)),
         Contents::Flat | Contents::Nested => {
             let (position, backup) = examine_kvd(directories, settings)?;
-            Ok((Own { position, receipt: None, is_unused: false, wal: Wal::Outdated }, Some(backup)))
+            Ok((LocalMember { position, receipt: None, is_unused: false, wal: Wal::Outdated }, Some(backup)))
         }
         other => Err(other.objection(dir).unwrap_or_else(|| no_data(dir)).into()),
     }
@@ -45,7 +45,7 @@ fn no_data(dir: &Path) -> String {
     )
 }
 
-fn examine_etcd(directories: &Directories) -> Outcome<Own> {
+fn examine_etcd(directories: &Directories) -> Outcome<LocalMember> {
     let member = directories.member();
     let fence = directories.fence();
     let wal = if fence.is_sealed() || !fence.has_segments() {
@@ -67,7 +67,7 @@ fn examine_etcd(directories: &Directories) -> Outcome<Own> {
     // Without a readable receipt, etcd's data is never replaced.
     let receipt = fs::read(member.join(RECEIPT)).ok().and_then(|json| serde_json::from_slice(&json).ok());
     let position = Position { name: name(&log), etcd: Some(log), kvd: None };
-    Ok(Own { position, receipt, is_unused: directory.log.is_restored(), wal })
+    Ok(LocalMember { position, receipt, is_unused: directory.log.is_restored(), wal })
 }
 
 fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<(Position, Backup)> {

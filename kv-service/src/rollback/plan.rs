@@ -34,7 +34,7 @@ pub(super) struct State<'a> {
 
 /// The member on which the command runs.
 #[derive(Debug)]
-pub(super) struct Own {
+pub(super) struct LocalMember {
     pub(super) position: Position,
     pub(super) receipt: Option<Receipt>,
     /// Whether etcd's files are as a restore left them.
@@ -149,7 +149,7 @@ fn newest_of_quorum(exports: &[Header], side: Side) -> Result<(usize, &Log), Ref
 pub(super) fn action<'a>(
     target: &'a Target<'a>,
     exports: &[Header],
-    own: &'a Own,
+    own: &'a LocalMember,
 ) -> Result<Action<'a>, Refusal> {
     match target {
         Target::Original(newest) => return_to_original(newest, exports, own),
@@ -157,7 +157,11 @@ pub(super) fn action<'a>(
     }
 }
 
-fn return_to_original(newest: &Log, exports: &[Header], own: &Own) -> Result<Action<'static>, Refusal> {
+fn return_to_original(
+    newest: &Log,
+    exports: &[Header],
+    own: &LocalMember,
+) -> Result<Action<'static>, Refusal> {
     let position = &own.position;
     let Some(log) = &position.etcd else { return Err(Refusal::Newer(position.to_string())) };
     if !log.is_in_cluster_of(newest) {
@@ -174,7 +178,11 @@ fn return_to_original(newest: &Log, exports: &[Header], own: &Own) -> Result<Act
     if own.wal == Wal::Outdated { Err(Refusal::OutdatedWal) } else { Ok(Action::LiftFence) }
 }
 
-fn restore<'a>(state: &'a State<'a>, exports: &[Header], own: &'a Own) -> Result<Action<'a>, Refusal> {
+fn restore<'a>(
+    state: &'a State<'a>,
+    exports: &[Header],
+    own: &'a LocalMember,
+) -> Result<Action<'a>, Refusal> {
     let replaced = match &own.receipt {
         Some(receipt) if receipt.token == state.token && own.wal == Wal::Open => return Ok(Action::Nothing),
         Some(receipt) if own.is_unused => &receipt.replaced,

@@ -26,7 +26,7 @@ const HEAD_BYTES: u64 = 4096;
 
 /// What a chain needs next.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Need {
+pub(super) enum FullBackupDue {
     /// No full backup leads to the end of the chain.
     First,
     /// The newest full backup is old, or a restore would apply too many entries.
@@ -41,21 +41,21 @@ pub(super) fn entries_bytes(full: &Object) -> u64 {
 }
 
 /// A full backup from before `old_ms` is old.
-pub(super) fn need(chain: &Chain, old_ms: Option<u64>) -> Need {
+pub(super) fn due(chain: &Chain, old_ms: Option<u64>) -> FullBackupDue {
     let newest = chain.fulls().next_back().filter(|_| chain.restorable_index() == Some(chain.end().index));
-    let Some(full) = newest else { return Need::First };
+    let Some(full) = newest else { return FullBackupDue::First };
     let bytes: u64 = chain.entries_between(full.end.index + 1, u64::MAX).map(|object| object.bytes).sum();
     let is_old = bytes > 0 && old_ms.is_some_and(|old_ms| full.end.time_ms <= old_ms);
     match entries_bytes(full).saturating_sub(bytes) {
-        left if left > 0 && !is_old => Need::After(left),
-        _ => Need::Next,
+        left if left > 0 && !is_old => FullBackupDue::After(left),
+        _ => FullBackupDue::Next,
     }
 }
 
 /// What this process has learned by reading full backups back. It reads each one at most twice: when it is the newest,
 /// and before the retention relies on it.
 #[derive(Debug, Default)]
-pub(super) struct Checks {
+pub(super) struct IntegrityCache {
     /// Whether an object was intact when the retention has read it.
     bases: BTreeMap<String, bool>,
     cluster_times: BTreeMap<String, Option<u64>>,
@@ -78,7 +78,7 @@ fn read_back(target: &dyn Target, full: &Object) -> io::Result<bool> {
     }
 }
 
-impl Checks {
+impl IntegrityCache {
     /// Forgets the objects that the target no longer has.
     pub(super) fn retain(&mut self, catalog: &Catalog) {
         let fulls: BTreeSet<_> =
@@ -116,7 +116,7 @@ impl Checks {
 /// Stores a copy of the store, and reads it back.
 pub(super) fn store_checked(
     target: &dyn Target,
-    checks: &mut Checks,
+    checks: &mut IntegrityCache,
     directory: &str,
     copy: Store,
     time_ms: u64,

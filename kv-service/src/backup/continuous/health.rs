@@ -28,7 +28,7 @@ pub(super) enum Work {
 
 /// What the operator should know, although the target has all writes.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Concern {
+pub(super) enum Warning {
     Divergence,
     OtherCluster,
     Clock,
@@ -137,8 +137,8 @@ impl Health {
         } else {
             self.record(Work::Entries, None);
             self.record(Work::FullBackups, None);
-            self.set_concern(Concern::Removal, None);
-            self.set_concern(Concern::Divergence, None);
+            self.set_warning(Warning::Removal, None);
+            self.set_warning(Warning::Divergence, None);
         }
     }
 
@@ -160,7 +160,7 @@ impl Health {
     }
 
     /// `text` continues the words "the backup to TARGET".
-    pub(super) fn set_concern(&self, concern: Concern, text: Option<String>) {
+    pub(super) fn set_warning(&self, concern: Warning, text: Option<String>) {
         let mut state = self.state();
         let text = text.map(|text| format!("{BACKUP_NOTE} {} {text}", state.target));
         let before = std::mem::replace(&mut state.concerns[concern as usize], text.clone());

@@ -11,16 +11,16 @@ use tokio::time::Instant;
 
 use super::catalog::{Catalog, Chain};
 use super::divergence;
-use super::full::{self, Checks, Need};
-use super::health::{Concern, Work};
+use super::full::{self, FullBackupDue, IntegrityCache};
+use super::health::{Warning, Work};
 use super::retention;
-use super::shared::{Current, Leadership, Shared, locked};
+use super::shared::{ActiveChain, Leadership, Shared, locked};
 use super::shipping::Writer;
 use super::target::Target;
 use crate::store::Store;
 
 /// The longest time between two lists of all objects.
-const MAX_REVIEW_INTERVAL: Duration = Duration::from_secs(600);
+const MAX_PASS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The time after the first failure. It doubles up to [`MAX_FAILURE_BACKOFF`].
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
@@ -32,16 +32,16 @@ const ENTRIES_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of full backups in the time of the retention.
 const BACKUPS_PER_RETENTION: u32 = 3;
 
-struct Keeper<'a> {
+struct Maintenance<'a> {
     shared: &'a Arc<Shared>,
-    checks: Arc<Mutex<Checks>>,
+    checks: Arc<Mutex<IntegrityCache>>,
     /// When this process has stored its last full backup.
     stored_at: Option<Instant>,
 }
 
 /// Also runs while no entries can be stored, because a full target needs the retention to make space.
 pub(super) async fn run(shared: &Arc<Shared>) {
-    let mut keeper = Keeper { shared, checks: Arc::default(), stored_at: None };
+    let mut maintenance = Maintenance { shared, checks: Arc::default(), stored_at: None };
     let mut backoff = FAILURE_BACKOFF;
     while shared.wait(Duration::MAX, || shared.leadership().is_some() && shared.target.get().is_some()).await
     {
@@ -50,28 +50,32 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         let shipped_bytes = || current.as_ref().map_or(0, |current| locked(&current.shipped).bytes);
         let began = Instant::now();
         let before = shipped_bytes();
-        let result = keeper.review(&leadership, current.clone()).await;
+        let result = maintenance.run_pass(&leadership, current.clone()).await;
         shared.health.record(Work::FullBackups, result.as_ref().err().map(ToString::to_string));
         let is_replaced = || shared.current().as_ref().map(Arc::as_ptr) != current.as_ref().map(Arc::as_ptr);
         match result {
             Ok(bytes) => {
                 backoff = FAILURE_BACKOFF;
-                let interval = (shared.settings.retention / 10).min(MAX_REVIEW_INTERVAL);
+                let interval = (shared.settings.retention / 10).min(MAX_PASS_INTERVAL);
                 shared.wait(interval, || shipped_bytes() - before >= bytes || is_replaced()).await;
             }
             Err(_) => {
                 // Failed attempts take at most a quarter of the time, because each can encode the whole store.
-                shared.wait(backoff.max(3 * began.elapsed()).min(MAX_REVIEW_INTERVAL), is_replaced).await;
+                shared.wait(backoff.max(3 * began.elapsed()).min(MAX_PASS_INTERVAL), is_replaced).await;
                 backoff = MAX_FAILURE_BACKOFF.min(2 * backoff);
             }
         }
     }
 }
 
-impl Keeper<'_> {
+impl Maintenance<'_> {
     /// Applies the retention, and stores a full backup if one is due. Returns the size of the entries after which the
-    /// next review is due.
-    async fn review(&mut self, leadership: &Leadership, current: Option<Arc<Current>>) -> io::Result<u64> {
+    /// next pass is due.
+    async fn run_pass(
+        &mut self,
+        leadership: &Leadership,
+        current: Option<Arc<ActiveChain>>,
+    ) -> io::Result<u64> {
         let old_ms = self.old_ms();
         let cutoff = retention::cutoff(self.shared, leadership);
         let directory = current.as_ref().map(|current| locked(&current.shipped).directory.clone());
@@ -100,18 +104,18 @@ impl Keeper<'_> {
             }
             // A target that forbids the removal still gets its full backups.
             let refusal = retention::apply(target, checks, &catalog, own.as_ref(), cutoff).err();
-            shared.health.set_concern(Concern::Removal, refusal.as_ref().map(describe_refusal));
+            shared.health.set_warning(Warning::Removal, refusal.as_ref().map(describe_refusal));
             match own.zip(listed) {
-                Some((own, current)) => checked_need(target, checks, &own, &current, old_ms),
-                None => Ok(Need::First),
+                Some((own, current)) => checked_due(target, checks, &own, &current, old_ms),
+                None => Ok(FullBackupDue::First),
             }
         };
-        let need = self.shared.with_target(job).await?;
+        let due = self.shared.with_target(job).await?;
         let Some(current) = current else { return Ok(u64::MAX) };
-        current.has_full.store(need != Need::First, Ordering::Relaxed);
-        match need {
-            Need::After(bytes) => Ok(bytes),
-            Need::First | Need::Next => self.store(&current).await,
+        current.has_full.store(due != FullBackupDue::First, Ordering::Relaxed);
+        match due {
+            FullBackupDue::After(bytes) => Ok(bytes),
+            FullBackupDue::First | FullBackupDue::Next => self.store(&current).await,
         }
     }
 
@@ -144,11 +148,11 @@ impl Keeper<'_> {
             };
             found = self.shared.with_target(check).await?;
         }
-        self.shared.health.set_concern(Concern::Divergence, divergence::describe(&found, own));
+        self.shared.health.set_warning(Warning::Divergence, divergence::describe(&found, own));
         Ok(Some(found))
     }
 
-    async fn store(&mut self, current: &Arc<Current>) -> io::Result<u64> {
+    async fn store(&mut self, current: &Arc<ActiveChain>) -> io::Result<u64> {
         let store = self.shared.read(Consistency::Serializable, Store::clone).await;
         let store = store.ok_or_else(|| io::Error::other("the store is not available"))?;
         let now_ms = self.shared.clock.steady_ms();
@@ -182,19 +186,21 @@ fn describe_refusal(error: &io::Error) -> String {
     )
 }
 
-/// Like [`full::need`], but reads the newest full backup, whose leader may have ended before its own check.
-fn checked_need(
+/// Like [`full::due`], but reads the newest full backup, whose leader may have ended before its own check.
+fn checked_due(
     target: &dyn Target,
-    checks: &mut Checks,
+    checks: &mut IntegrityCache,
     own: &Chain,
-    current: &Current,
+    current: &ActiveChain,
     old_ms: Option<u64>,
-) -> io::Result<Need> {
-    let need = full::need(own, old_ms);
+) -> io::Result<FullBackupDue> {
+    let due = full::due(own, old_ms);
     // The lag does not wait for the download below.
-    current.has_full.store(need != Need::First, Ordering::Relaxed);
-    match (need, own.fulls().next_back()) {
-        (Need::After(_), Some(newest)) if !checks.is_newest_intact(target, newest)? => Ok(Need::First),
-        (need, _) => Ok(need),
+    current.has_full.store(due != FullBackupDue::First, Ordering::Relaxed);
+    match (due, own.fulls().next_back()) {
+        (FullBackupDue::After(_), Some(newest)) if !checks.is_newest_intact(target, newest)? => {
+            Ok(FullBackupDue::First)
+        }
+        (due, _) => Ok(due),
     }
 }

@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::catalog::Catalog;
-use super::health::{Concern, Health, MAX_LAG_TIME, Work};
+use super::health::{Health, MAX_LAG_TIME, Warning, Work};
 use super::names::{Directory, Object, is_cluster_id};
 use super::shared::{Shared, was_skewed};
 use super::shipping::Writer;
@@ -38,7 +38,7 @@ const BEHIND_SINCE: &str = crate::node::data_dir::SmallFile::BackupBehindSince.n
 
 /// What the earlier checks have found.
 #[derive(Clone, Default)]
-struct Known {
+struct MonitorState {
     /// The newest object of the cluster.
     newest: Option<Object>,
     /// The last applied entry at the previous check. A working leader has stored it since.
@@ -48,7 +48,7 @@ struct Known {
 }
 
 pub(super) async fn run(shared: &Arc<Shared>) {
-    let mut known = Known::default();
+    let mut known = MonitorState::default();
     let mut pause = Duration::ZERO;
     while shared.wait(pause, || false).await
         && shared.wait(Duration::MAX, || shared.cluster().is_some()).await
@@ -70,7 +70,7 @@ pub(super) async fn run(shared: &Arc<Shared>) {
     }
 }
 
-async fn check(shared: &Arc<Shared>, known: &mut Known, is_leading: bool) -> io::Result<()> {
+async fn check(shared: &Arc<Shared>, known: &mut MonitorState, is_leading: bool) -> io::Result<()> {
     let Some(cluster) = shared.cluster() else { return Ok(()) };
     let is_first = known.compared_at.is_none();
     let compares =
@@ -95,7 +95,7 @@ async fn check(shared: &Arc<Shared>, known: &mut Known, is_leading: bool) -> io:
         if compares {
             shared.compare_clocks(target, next.was_skewed)?;
         }
-        Ok(Known { applied, ..next })
+        Ok(MonitorState { applied, ..next })
     };
     *known = shared.with_target(job).await?;
     if compares {
@@ -104,7 +104,7 @@ async fn check(shared: &Arc<Shared>, known: &mut Known, is_leading: bool) -> io:
     Ok(())
 }
 
-impl Known {
+impl MonitorState {
     fn find_newest(&mut self, target: &dyn Target, cluster: &str, log_end: u64) -> io::Result<()> {
         if let Some(known) = self.newest.take() {
             self.newest = tail::follow(target, cluster, &known)?;
@@ -144,12 +144,12 @@ pub(super) async fn watch_predecessor(shared: &Arc<Shared>) {
                 if concern.is_none() {
                     pause = Duration::MAX;
                 }
-                shared.health.set_concern(Concern::OtherCluster, concern);
+                shared.health.set_warning(Warning::OtherCluster, concern);
             }
         }
         shared.wait(pause, || shared.leadership().as_ref() != Some(&leadership)).await;
         if shared.leadership().is_none() {
-            shared.health.set_concern(Concern::OtherCluster, None);
+            shared.health.set_warning(Warning::OtherCluster, None);
         }
     }
 }

@@ -41,7 +41,7 @@ impl Goal {
 
 /// Why a replay has not reached its goal.
 #[derive(Debug, Default)]
-pub(super) struct Stopped {
+pub(super) struct ReplayFailure {
     /// The objects that are missing or damaged. Empty if the chain does not have the goal.
     pub(super) problems: Vec<String>,
     /// The newest moment before the goal that can be restored.
@@ -85,7 +85,7 @@ impl Observer for () {}
 
 impl Reader<'_> {
     /// Starts from the newest intact full backup before the goal.
-    pub(super) fn restore(&self, chain: &Chain, goal: Goal) -> io::Result<Result<Replayed, Stopped>> {
+    pub(super) fn restore(&self, chain: &Chain, goal: Goal) -> io::Result<Result<Replayed, ReplayFailure>> {
         let mut problems = Vec::from_iter(self.missing_full(chain));
         for full in chain.fulls().rev().filter(|full| goal.locate(full.end).is_le()) {
             let mut replayed = match self.load(chain, full)? {
@@ -98,10 +98,10 @@ impl Reader<'_> {
             // The older full backups need the same entries.
             return Ok(match self.replay(chain, &mut replayed, goal, &mut ())? {
                 true => Ok(replayed),
-                false => Err(Stopped { problems: replayed.problems, newest: Some(replayed.moment) }),
+                false => Err(ReplayFailure { problems: replayed.problems, newest: Some(replayed.moment) }),
             });
         }
-        Ok(Err(Stopped { problems, newest: None }))
+        Ok(Err(ReplayFailure { problems, newest: None }))
     }
 
     pub(super) fn missing_full(&self, chain: &Chain) -> Option<String> {
@@ -130,7 +130,8 @@ impl Reader<'_> {
     pub(super) fn load(&self, chain: &Chain, full: &Object) -> io::Result<Result<Store, String>> {
         let next = chain.fulls().map(|other| other.end.index).find(|index| *index > full.end.index);
         let entries = chain.entries_between(full.end.index + 1, next.unwrap_or(u64::MAX));
-        self.allowance.restart(full.bytes + entries.map(|object| object.bytes).sum::<u64>());
+        self.allowance.restart(full.bytes);
+        self.allowance.expect_log(entries.map(|object| object.bytes).sum());
         let damaged = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
         let read = || {
             let counting = Counting { inner: self.target.open(&full.key)?, reader: self, object: full };

@@ -12,7 +12,7 @@ use super::catalog::Chain;
 use super::entries::Entries;
 use super::names::Object;
 use super::replay::{Goal, Observer, Reader, Replayed};
-use super::selection::{self, SILENCE_MS, Wanted};
+use super::selection::{self, RestorePoint, SILENCE_MS};
 use crate::config::time::{Time, shown};
 use crate::store::journal::Moment;
 
@@ -194,10 +194,10 @@ pub(super) fn report(
     if let Some(max_age) = max_age {
         for chain in chains.iter().filter(|chain| must_be_recent(chain, chains, now_ms)) {
             let line =
-                || clusters.values().flatten().filter(|(other, _)| selection::is_in_line(chain, other));
+                || clusters.values().flatten().filter(|(other, _)| selection::is_in_lineage(chain, other));
             let last = line().filter_map(|(_, survey)| Some(survey.ranges.last()?.1)).max();
             let may_be_idle = line().all(|(other, _)| other.directory.has_format_1());
-            if let Some(complaint) = complain_of_age(last, may_be_idle, max_age, now_ms) {
+            if let Some(complaint) = age_problem(last, may_be_idle, max_age, now_ms) {
                 findings.is_recent = false;
                 has_proof |= last.is_some() && !may_be_idle;
                 let path = reader.location.below(&chain.directory.cluster);
@@ -222,14 +222,14 @@ fn is_left_over(chain: &Chain, all: &[Chain]) -> bool {
 /// The fresh backup of a copy must not hide that the backup of the original has stopped.
 fn must_be_recent(chain: &Chain, all: &[Chain], now_ms: u64) -> bool {
     let Some(newest) = all.iter().max_by_key(|chain| chain.end().time_ms.min(now_ms)) else { return false };
-    chain.path == newest.path || selection::competes(chain, newest, all, Wanted::Time(now_ms), now_ms)
+    chain.path == newest.path || selection::competes(chain, newest, all, RestorePoint::Time(now_ms), now_ms)
 }
 
 fn describe(text: &mut String, reader: &Reader<'_>, surveys: &[(&Chain, Survey)]) {
-    let is_one_line = selection::is_one_line(surveys.iter().map(|(chain, _)| *chain));
+    let is_one_lineage = selection::is_one_lineage(surveys.iter().map(|(chain, _)| *chain));
     let mut previous: Option<Moment> = None;
     for (chain, Survey { ranges, undated, problems }) in surveys {
-        if !is_one_line {
+        if !is_one_lineage {
             _ = writeln!(text, "  history {}", printable(&reader.location.below(&chain.path)));
         }
         if ranges.is_empty() && problems.is_empty() {
@@ -239,7 +239,7 @@ fn describe(text: &mut String, reader: &Reader<'_>, surveys: &[(&Chain, Survey)]
             _ = writeln!(text, "  some times are unknown between {} and {}", shown(*first), shown(*last));
         }
         for (first, last) in ranges {
-            if let Some(before) = previous.replace(*last).filter(|_| is_one_line) {
+            if let Some(before) = previous.replace(*last).filter(|_| is_one_lineage) {
                 _ = writeln!(text, "  gap between {} and {}", Time(before.time_ms), Time(first.time_ms));
             }
             _ = writeln!(text, "  can be restored from {} to {}", shown(*first), shown(*last));
@@ -248,12 +248,7 @@ fn describe(text: &mut String, reader: &Reader<'_>, surveys: &[(&Chain, Survey)]
     }
 }
 
-fn complain_of_age(
-    last: Option<Moment>,
-    may_be_idle: bool,
-    max_age: Duration,
-    now_ms: u64,
-) -> Option<String> {
+fn age_problem(last: Option<Moment>, may_be_idle: bool, max_age: Duration, now_ms: u64) -> Option<String> {
     let limit = humantime::format_duration(max_age);
     let Some(last) = last else { return Some("no moment can be restored".to_owned()) };
     let age = Duration::from_millis(now_ms.abs_diff(last.time_ms));

@@ -13,7 +13,7 @@ use std::io;
 use super::catalog::{Catalog, Chain};
 use super::divergence;
 use super::entries;
-use super::full::Checks;
+use super::full::IntegrityCache;
 use super::names::Object;
 use super::shared::{Leadership, Shared};
 use super::target::Target;
@@ -28,7 +28,7 @@ pub(super) fn cutoff(shared: &Shared, leadership: &Leadership) -> Option<u64> {
 /// `catalog` has the objects of one cluster, and `own` is the chain that grows.
 pub(super) fn apply(
     target: &dyn Target,
-    checks: &mut Checks,
+    checks: &mut IntegrityCache,
     catalog: &Catalog,
     own: Option<&Chain>,
     cutoff: Option<u64>,
@@ -71,7 +71,7 @@ pub(super) fn apply(
 
 fn base<'a>(
     target: &dyn Target,
-    checks: &mut Checks,
+    checks: &mut IntegrityCache,
     chain: &'a Chain,
     cutoff: Option<u64>,
 ) -> io::Result<Option<&'a Object>> {

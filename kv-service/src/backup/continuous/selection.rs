@@ -30,7 +30,7 @@ const FIRST_FULL_MS: u64 = 10_000;
 
 /// The moment that the operator wants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum RestorePoint {
     Newest,
     Revision(u64),
     /// In milliseconds since 1970.
@@ -38,67 +38,77 @@ pub(super) enum Wanted {
 }
 
 /// Whether the names of a chain include the moment.
-pub(super) fn covers(chain: &Chain, wanted: Wanted) -> bool {
+pub(super) fn covers(chain: &Chain, wanted: RestorePoint) -> bool {
     let times = || chain.objects.iter().map(|object| object.end.time_ms);
     match wanted {
-        Wanted::Newest => true,
-        Wanted::Revision(revision) => (chain.start().revision..=chain.end().revision).contains(&revision),
-        Wanted::Time(time_ms) => times().min() <= Some(time_ms) && Some(time_ms) <= times().max(),
+        RestorePoint::Newest => true,
+        RestorePoint::Revision(revision) => {
+            (chain.start().revision..=chain.end().revision).contains(&revision)
+        }
+        RestorePoint::Time(time_ms) => times().min() <= Some(time_ms) && Some(time_ms) <= times().max(),
     }
 }
 
 /// The chain with the next name after a time. A name has only the last time of its object, so it can still have that time.
-pub(super) fn begins_next(all: &[Chain], wanted: Wanted) -> Option<&Chain> {
-    let Wanted::Time(time_ms) = wanted else { return None };
+pub(super) fn begins_next(all: &[Chain], wanted: RestorePoint) -> Option<&Chain> {
+    let RestorePoint::Time(time_ms) = wanted else { return None };
     let first_ms = |chain: &&Chain| chain.objects[0].end.time_ms;
     all.iter().filter(|chain| first_ms(chain) > time_ms).min_by_key(first_ms)
 }
 
 /// Whether `other` follows `chain` after a gap, or comes before it.
-pub(super) fn is_same_line(chain: &Chain, other: &Chain) -> bool {
+pub(super) fn is_same_lineage(chain: &Chain, other: &Chain) -> bool {
     let is_in_order = (chain.end() < other.end()) == (chain.end().time_ms <= other.end().time_ms);
     chain.directory.cluster == other.directory.cluster && !chain.overlaps(other) && is_in_order
 }
 
-/// Like [`is_same_line`], but also holds for the chain itself.
-pub(super) fn is_in_line(chain: &Chain, other: &Chain) -> bool {
-    chain.path == other.path || is_same_line(chain, other)
+/// Like [`is_same_lineage`], but also holds for the chain itself.
+pub(super) fn is_in_lineage(chain: &Chain, other: &Chain) -> bool {
+    chain.path == other.path || is_same_lineage(chain, other)
 }
 
 /// Whether only gaps separate these chains, which come in ascending order.
-pub(super) fn is_one_line<'a>(chains: impl Iterator<Item = &'a Chain> + Clone) -> bool {
-    chains.clone().zip(chains.skip(1)).all(|(chain, next)| is_same_line(chain, next))
+pub(super) fn is_one_lineage<'a>(chains: impl Iterator<Item = &'a Chain> + Clone) -> bool {
+    chains.clone().zip(chains.skip(1)).all(|(chain, next)| is_same_lineage(chain, next))
 }
 
 /// Whether the operator may mean `other`, although only `chosen` can restore the moment. `all` has both.
-pub(super) fn competes(other: &Chain, chosen: &Chain, all: &[Chain], wanted: Wanted, now_ms: u64) -> bool {
+pub(super) fn competes(
+    other: &Chain,
+    chosen: &Chain,
+    all: &[Chain],
+    wanted: RestorePoint,
+    now_ms: u64,
+) -> bool {
     let is_same_cluster = other.directory.cluster == chosen.directory.cluster;
     match wanted {
-        Wanted::Newest if is_same_cluster => {
-            let lives = Life::of(other, chosen, all, now_ms).zip(Life::of(chosen, other, all, now_ms));
+        RestorePoint::Newest if is_same_cluster => {
+            let periods = ActivePeriod::of(other, chosen, all, now_ms)
+                .zip(ActivePeriod::of(chosen, other, all, now_ms));
             other.end().time_ms > chosen.end().time_ms
-                || lives.is_some_and(|(other, chosen)| other.has_outlived(chosen))
+                || periods.is_some_and(|(other, chosen)| other.has_outlived(chosen))
         }
         // Without marks, a parent that is quiet during a drill looks like one that was lost.
-        Wanted::Newest => !(has_marks(all, other) && supersedes(chosen, other, all, now_ms)),
-        Wanted::Time(_) if supersedes(chosen, other, all, now_ms) => false,
+        RestorePoint::Newest => !(has_marks(all, other) && supersedes(chosen, other, all, now_ms)),
+        RestorePoint::Time(_) if supersedes(chosen, other, all, now_ms) => false,
         // The other copy has passed this revision in a gap.
-        Wanted::Revision(revision) if is_same_cluster => {
+        RestorePoint::Revision(revision) if is_same_cluster => {
             (other.is_flagged || chosen.is_flagged)
                 && revision < other.start().revision
-                && !is_same_line(other, chosen)
+                && !is_same_lineage(other, chosen)
                 && other.last_shared(chosen).is_none()
         }
         // The other cluster had this revision before its retention, or in a gap. A restore skips more revisions.
-        Wanted::Revision(revision) => {
+        RestorePoint::Revision(revision) => {
             let first = of_cluster(all, other).map(Chain::start).min().unwrap_or_default();
             let has_lost_start = first.time_ms > other.directory.cluster_since_ms() + FIRST_FULL_MS;
             let is_expired = has_lost_start && first.revision.saturating_sub(revision) < MIN_SKIPPED;
             revision <= other.end().revision && (revision >= first.revision || is_expired)
         }
-        Wanted::Time(time_ms) => {
-            let lives = Life::of(other, chosen, all, now_ms).zip(Life::of(chosen, other, all, now_ms));
-            lives.is_some_and(|(other, chosen)| other.may_include(time_ms, chosen))
+        RestorePoint::Time(time_ms) => {
+            let periods = ActivePeriod::of(other, chosen, all, now_ms)
+                .zip(ActivePeriod::of(chosen, other, all, now_ms));
+            periods.is_some_and(|(other, chosen)| other.may_include(time_ms, chosen))
         }
     }
 }
@@ -131,7 +141,7 @@ fn of_cluster<'a>(all: &'a [Chain], one: &'a Chain) -> impl Iterator<Item = &'a 
 
 /// The time in which a cluster, or one copy of it, has written to the target.
 #[derive(Clone, Copy, Debug)]
-struct Life {
+struct ActivePeriod {
     first_ms: u64,
     last_ms: u64,
     /// A cluster without marks leaves no trace while it is quiet.
@@ -144,7 +154,7 @@ struct Life {
     is_flagged: bool,
 }
 
-impl Life {
+impl ActivePeriod {
     /// Only the objects that `chain` does not share with `rival` count, and no times from the future.
     fn of(chain: &Chain, rival: &Chain, all: &[Chain], now_ms: u64) -> Option<Self> {
         let time_of =
@@ -168,7 +178,7 @@ impl Life {
         let created_ms = is_own_directory.then(|| Directory::parse(directory).created_ms);
         // After a gap, the names do not show which of two copies has continued.
         let may_continue = |later: &&Chain| {
-            later.end() > chain.end() && is_same_line(chain, later) && !is_same_line(chain, rival)
+            later.end() > chain.end() && is_same_lineage(chain, later) && !is_same_lineage(chain, rival)
         };
         let sequels = all.iter().filter(may_continue).filter_map(|later| later.objects.last());
         Some(Self {

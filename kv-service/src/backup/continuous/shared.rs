@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::entries::Mark;
-use super::health::{Concern, Health};
+use super::health::{Health, Warning};
 use super::host::OpenTarget;
 use super::names::Directory;
 use super::shipping::Writer;
@@ -46,14 +46,14 @@ pub(super) struct Shared {
     /// The seed of the next random number.
     pub(super) seed: AtomicU64,
     pub(super) is_stopping: watch::Sender<bool>,
-    pub(super) current: Mutex<Option<Arc<Current>>>,
+    pub(super) current: Mutex<Option<Arc<ActiveChain>>>,
     /// The mark that a stopping leader has taken while it still had its quorum.
     pub(super) last_mark: Mutex<Option<Mark>>,
 }
 
 /// The chain that this leader extends. The shipper replaces this value when it takes another position.
 #[derive(Default)]
-pub(super) struct Current {
+pub(super) struct ActiveChain {
     pub(super) shipped: Mutex<Shipped>,
     /// Whether a full backup leads to the end of the chain.
     pub(super) has_full: AtomicBool,
@@ -111,7 +111,7 @@ impl Shared {
         Some(Leadership { term: seen.term, cluster: cluster.to_string() })
     }
 
-    pub(super) fn current(&self) -> Option<Arc<Current>> {
+    pub(super) fn current(&self) -> Option<Arc<ActiveChain>> {
         locked(&self.current).clone()
     }
 
@@ -162,7 +162,7 @@ impl Shared {
                 difference / 1000
             )
         });
-        self.health.set_concern(Concern::Clock, concern);
+        self.health.set_warning(Warning::Clock, concern);
         Ok(())
     }
 }

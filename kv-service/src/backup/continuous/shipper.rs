@@ -10,12 +10,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::catalog::Catalog;
 use super::entries::Mark;
-use super::full::{self, Checks};
+use super::full::{self, IntegrityCache};
 use super::health::Work;
 use super::names::INTERVAL;
 use super::retention;
-use super::shared::{Current, Leadership, Shared, Shipped, locked, was_skewed};
-use super::shipping::{Lost, Position, Writer};
+use super::shared::{ActiveChain, Leadership, Shared, Shipped, locked, was_skewed};
+use super::shipping::{Position, PositionLost, Writer};
 use crate::store::journal::Moment;
 use crate::store::{Store, VERSION_5};
 
@@ -70,7 +70,7 @@ struct Shipper<'a> {
     shared: &'a Arc<Shared>,
     leadership: Leadership,
     position: Option<Position>,
-    current: Arc<Current>,
+    current: Arc<ActiveChain>,
     /// While the target refuses entries: when the leader tries a full backup.
     rescue_at: Option<Instant>,
     /// When the leader stores all its entries. Before that time, it stores only full segments.
@@ -195,7 +195,7 @@ impl Shipper<'_> {
             Ok((position, shipped))
         };
         let (position, shipped) = self.shared.with_target(job).await?;
-        if shipped.as_ref().is_err_and(Lost::is_cause_of) {
+        if shipped.as_ref().is_err_and(PositionLost::is_cause_of) {
             *locked(&self.shared.current) = None;
             return shipped.map(drop);
         }
@@ -264,7 +264,7 @@ fn store_start(
     let attempt = || {
         full::store_checked(
             writer.target,
-            &mut Checks::default(),
+            &mut IntegrityCache::default(),
             &position.path,
             store.clone(),
             time_ms,

@@ -41,14 +41,14 @@ pub(super) struct Position {
 
 /// Why a position is no longer valid.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Lost {
+pub(super) enum PositionLost {
     #[error("the object {0} has disappeared")]
     Object(String),
     #[error("the target is slower than the writes of the clients")]
     Entries,
 }
 
-impl Lost {
+impl PositionLost {
     pub(super) fn is_cause_of(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|cause| cause.is::<Self>())
     }
@@ -127,12 +127,14 @@ impl Position {
         if let Some(last) = &self.last
             && !writer.target.exists(&last.key)?
         {
-            return Err(io::Error::other(Lost::Object(last.key.clone())));
+            return Err(io::Error::other(PositionLost::Object(last.key.clone())));
         }
         let mut bytes = 0;
         while self.next <= index {
-            let segment =
-                writer.journal.segment(self.next).map_err(|Dropped| io::Error::other(Lost::Entries))?;
+            let segment = writer
+                .journal
+                .segment(self.next)
+                .map_err(|Dropped| io::Error::other(PositionLost::Entries))?;
             let Some(segment) = segment else { break };
             let has_format_2 = segment.cluster_version >= VERSION_5;
             let own_mark = mark.take_if(|mark| has_format_2 && mark.at.index == segment.last);

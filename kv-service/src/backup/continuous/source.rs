@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use super::catalog::{Catalog, Chain};
 use super::names::{Directory, Object, is_cluster_id};
-use super::replay::{Goal, Reader, Replayed, Stopped};
+use super::replay::{Goal, Reader, ReplayFailure, Replayed};
 use super::report::{self, Findings, Listing};
-use super::selection::{self, SILENCE_MS, Wanted};
+use super::selection::{self, RestorePoint, SILENCE_MS};
 use super::target::{Location, Target};
-use super::timeline::{Cut, Miss, Timeline};
+use super::timeline::{Cut, TimeLookupError, Timeline};
 use crate::backup::file::Origin;
-use crate::backup::unused::Unused;
+use crate::backup::revision_floor::RevisionFloor;
 use crate::backup::{Backup, BackupError, RestoreOptions};
 use crate::config::MomentArgs;
 use crate::config::time::{Time, shown};
@@ -26,7 +26,7 @@ use crate::store::wall_clock::{SystemClock, system_ms};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a report starts again because the target has changed under it.
-const MAX_REPEATS: usize = 3;
+const MAX_RETRIES: usize = 3;
 
 /// The objects in the target of a continuous backup, or in the directory of one of its clusters.
 pub struct ContinuousBackup {
@@ -40,12 +40,12 @@ pub struct ContinuousBackup {
 }
 
 /// A moment, with the chain that it belongs to.
-pub(super) struct Found<'a> {
+pub(super) struct Selected<'a> {
     pub(super) chain: &'a Chain,
     pub(super) replayed: Replayed,
 }
 
-impl Wanted {
+impl RestorePoint {
     pub(super) fn of(moment: &MomentArgs) -> Self {
         let time = moment.to_time.map(|time| Self::Time(Time::of(time).0));
         moment.to_revision.map(Self::Revision).or(time).unwrap_or(Self::Newest)
@@ -221,7 +221,7 @@ impl ContinuousBackup {
         };
         let mut findings = survey(self)?;
         let mut relisted = None;
-        for _ in 0..MAX_REPEATS {
+        for _ in 0..MAX_RETRIES {
             if findings.is_intact {
                 break;
             }
@@ -251,7 +251,7 @@ impl ContinuousBackup {
         options: &RestoreOptions,
         progress: &dyn Fn(&str),
     ) -> Result<Backup, BackupError> {
-        let wanted = Wanted::of(moment);
+        let wanted = RestorePoint::of(moment);
         let result = self.read_listed(wanted, options, progress);
         if matches!(result, Err(BackupError::Incomplete { .. }))
             && let Some(again) = self.if_changed()?
@@ -263,21 +263,21 @@ impl ContinuousBackup {
 
     fn read_listed(
         &self,
-        wanted: Wanted,
+        wanted: RestorePoint,
         options: &RestoreOptions,
         progress: &dyn Fn(&str),
     ) -> Result<Backup, BackupError> {
         let is_shared = options.initial_cluster.len() > 1;
         let relisted = self.await_objects(wanted, is_shared, progress)?;
         let source = relisted.as_ref().unwrap_or(self);
-        let Found { chain, replayed } = self.reading(progress, |reader| source.find(reader, wanted))?;
+        let Selected { chain, replayed } = self.reading(progress, |reader| source.find(reader, wanted))?;
         let Replayed { store, moment, problems: mut warnings } = replayed;
         if is_shared {
             source.check_stable(self, chain, moment, wanted, options)?;
         }
         let cluster = source.cluster_of(chain);
         progress(&format!("reached {} of the cluster {cluster}", shown(moment)));
-        let is_other = |other: &&Chain| !selection::is_in_line(chain, other);
+        let is_other = |other: &&Chain| !selection::is_in_lineage(chain, other);
         let others: Vec<_> = source.chains.iter().filter(is_other).collect();
         if !others.is_empty() {
             warnings.push(format!("the target also has {}. If the chosen one was only a drill, it can lack writes of production: then name \
@@ -286,27 +286,27 @@ impl ContinuousBackup {
         let mut backup = Backup::new(&self.path, store, warnings);
         let neighbours = source.neighbours();
         let objects = source.chains.iter().flat_map(|chain| &chain.objects).chain(neighbours.objects());
-        let unused = Unused::of(objects.map(|object| object.end), (self.clock)());
-        backup.origin = Some(Origin { cluster, moment, unused });
+        let floor = RevisionFloor::of(objects.map(|object| object.end), (self.clock)());
+        backup.origin = Some(Origin { cluster, moment, floor });
         Ok(backup)
     }
 
     /// If it matters whether a chain still grows, waits until its leader must have stored another object.
     fn await_objects(
         &self,
-        wanted: Wanted,
+        wanted: RestorePoint,
         is_shared: bool,
         progress: &dyn Fn(&str),
     ) -> Result<Option<Self>, BackupError> {
         let now_ms = (self.clock)();
         let matters = |chain: &&Chain| match wanted {
             _ if is_shared => true,
-            Wanted::Time(time_ms) => (chain.end().time_ms + 1..=now_ms).contains(&time_ms),
+            RestorePoint::Time(time_ms) => (chain.end().time_ms + 1..=now_ms).contains(&time_ms),
             // The next mark of a parent can show that the newest cluster is only a drill.
-            Wanted::Newest => {
+            RestorePoint::Newest => {
                 self.chains.last().is_some_and(|last| last.directory.cluster != chain.directory.cluster)
             }
-            Wanted::Revision(_) => false,
+            RestorePoint::Revision(_) => false,
         };
         let due = self.chains.iter().filter(matters).map(|chain| chain.end().time_ms + SILENCE_MS).max();
         let Some(pause_ms) =
@@ -327,7 +327,7 @@ impl ContinuousBackup {
         earlier: &Self,
         chain: &Chain,
         moment: Moment,
-        wanted: Wanted,
+        wanted: RestorePoint,
         options: &RestoreOptions,
     ) -> Result<(), BackupError> {
         let grows = |chain: &Chain| !earlier.chains.iter().any(|old| old.end() == chain.end());
@@ -338,7 +338,7 @@ impl ContinuousBackup {
                 self.location
             ));
         }
-        if !matches!(wanted, Wanted::Time(_)) && moment.index == chain.end().index && grows(chain) {
+        if !matches!(wanted, RestorePoint::Time(_)) && moment.index == chain.end().index && grows(chain) {
             return refused(format!(
                 "the cluster still writes to {}, so each member could restore another moment: use --to-time {} on all \
                  members, or stop the cluster",
@@ -350,7 +350,11 @@ impl ContinuousBackup {
     }
 
     /// Restores the moment from the only chain that can be meant.
-    pub(super) fn find(&self, reader: &Reader<'_>, wanted: Wanted) -> Result<Found<'_>, BackupError> {
+    pub(super) fn find(
+        &self,
+        reader: &Reader<'_>,
+        wanted: RestorePoint,
+    ) -> Result<Selected<'_>, BackupError> {
         let mut candidates: Vec<_> =
             self.chains.iter().filter(|chain| selection::covers(chain, wanted)).collect();
         let is_covered = !candidates.is_empty();
@@ -358,7 +362,7 @@ impl ContinuousBackup {
             candidates.extend(selection::begins_next(&self.chains, wanted));
         }
         let Some(&last) = candidates.last() else { return Err(self.outside(wanted)) };
-        if wanted == Wanted::Newest {
+        if wanted == RestorePoint::Newest {
             candidates = vec![last];
         }
         let is_candidate = |chain: &Chain| candidates.iter().any(|candidate| candidate.path == chain.path);
@@ -372,17 +376,17 @@ impl ContinuousBackup {
             return Err(self.ambiguous(&meant));
         }
         // Two copies of a cluster share their first moments, and the two sides of a gap can share a revision.
-        let mut found: Option<Found<'_>> = None;
+        let mut found: Option<Selected<'_>> = None;
         let mut failure = None;
         for &chain in candidates.iter().rev() {
-            let is_in_line = chain.path == last.path
-                || (selection::is_same_line(chain, last)
+            let is_in_lineage = chain.path == last.path
+                || (selection::is_same_lineage(chain, last)
                     && !selection::competes(chain, last, &self.chains, wanted, (self.clock)()));
             match (self.restore(reader, chain, wanted), &found) {
                 (Err(error @ BackupError::Read { .. }), _) => return Err(error),
-                (Err(error), _) if is_in_line => failure = failure.or(Some(error)),
-                (Ok(replayed), None) if is_in_line => {
-                    found = Some(Found { chain, replayed });
+                (Err(error), _) if is_in_lineage => failure = failure.or(Some(error)),
+                (Ok(replayed), None) if is_in_lineage => {
+                    found = Some(Selected { chain, replayed });
                 }
                 (Ok(replayed), Some(first)) if is_same_state(first, chain, &replayed) => {}
                 _ => return Err(self.ambiguous(&meant)),
@@ -391,17 +395,22 @@ impl ContinuousBackup {
         found.ok_or_else(|| failure.filter(|_| is_covered).unwrap_or_else(|| self.outside(wanted)))
     }
 
-    fn restore(&self, reader: &Reader<'_>, chain: &Chain, wanted: Wanted) -> Result<Replayed, BackupError> {
+    fn restore(
+        &self,
+        reader: &Reader<'_>,
+        chain: &Chain,
+        wanted: RestorePoint,
+    ) -> Result<Replayed, BackupError> {
         let mut cut = None;
         let goal = match wanted {
-            Wanted::Newest => Goal::Index(chain.end().index),
-            Wanted::Revision(revision) => Goal::Revision(revision),
-            Wanted::Time(time_ms) => Goal::Index(cut.insert(self.cut(reader, chain, time_ms)?).index),
+            RestorePoint::Newest => Goal::Index(chain.end().index),
+            RestorePoint::Revision(revision) => Goal::Revision(revision),
+            RestorePoint::Time(time_ms) => Goal::Index(cut.insert(self.cut(reader, chain, time_ms)?).index),
         };
         let restored = reader.restore(chain, goal).map_err(|error| self.unavailable(&error))?;
         let mut replayed = restored.map_err(|stopped| self.explain(chain, stopped, wanted))?;
         replayed.problems.iter_mut().for_each(|problem| problem.push_str("; this moment does not need it"));
-        if let Wanted::Time(time_ms) = wanted {
+        if let RestorePoint::Time(time_ms) = wanted {
             replayed.moment.time_ms = time_ms;
         }
         if cut.is_some_and(|cut| cut.is_skewed) {
@@ -415,13 +424,13 @@ impl ContinuousBackup {
         let timeline = Timeline { target: &*self.target, chain, now_ms: (self.clock)() };
         match timeline.cut(time_ms).map_err(|error| self.unavailable(&error))? {
             Ok(cut) => Ok(cut),
-            Err(Miss::Outside) => Err(self.outside(Wanted::Time(time_ms))),
-            Err(Miss::Unreadable(before)) => {
+            Err(TimeLookupError::Outside) => Err(self.outside(RestorePoint::Time(time_ms))),
+            Err(TimeLookupError::Unreadable(before)) => {
                 let restored = reader.restore(chain, Goal::Index(before + 1));
                 let stopped = restored.map_err(|error| self.unavailable(&error))?.err().unwrap_or_default();
-                Err(self.explain(chain, stopped, Wanted::Time(time_ms)))
+                Err(self.explain(chain, stopped, RestorePoint::Time(time_ms)))
             }
-            Err(Miss::Undated(first, last)) => refused(format!(
+            Err(TimeLookupError::Undated(first, last)) => refused(format!(
                 "{} has no certain times between {} and {}, because a clock was wrong, or a restart has lost them: choose a \
                  revision from {} to {} with --to-revision",
                 self.location,
@@ -430,7 +439,7 @@ impl ContinuousBackup {
                 first.revision,
                 last.revision
             )),
-            Err(Miss::Several(cuts)) => {
+            Err(TimeLookupError::Several(cuts)) => {
                 let range = |cut: &Cut| format!("from {} to {}", cut.revisions.0, cut.revisions.1);
                 refused(format!(
                     "a clock has gone back, so {} has this time more than once: choose a revision {} with --to-revision",
@@ -468,8 +477,8 @@ impl ContinuousBackup {
         for chain in chains {
             let cluster =
                 || self.chains.iter().filter(|other| other.directory.cluster == chain.directory.cluster);
-            let is_one_line = cluster().all(|other| selection::is_in_line(chain, other));
-            let choice = match is_one_line && self.chains.len() > cluster().count() {
+            let is_one_lineage = cluster().all(|other| selection::is_in_lineage(chain, other));
+            let choice = match is_one_lineage && self.chains.len() > cluster().count() {
                 true => (
                     &chain.directory.cluster,
                     cluster().map(Chain::start).min(),
@@ -499,16 +508,16 @@ impl ContinuousBackup {
     }
 
     /// Explains that no chain has the moment.
-    fn outside(&self, wanted: Wanted) -> BackupError {
+    fn outside(&self, wanted: RestorePoint) -> BackupError {
         let restorable: Vec<_> = self.chains.iter().filter(|chain| chain.fulls().next().is_some()).collect();
-        let is_one_line = selection::is_one_line(restorable.iter().copied());
+        let is_one_lineage = selection::is_one_lineage(restorable.iter().copied());
         let is_before = |moment: &Moment| match wanted {
-            Wanted::Newest => true,
-            Wanted::Revision(revision) => moment.revision <= revision,
-            Wanted::Time(time_ms) => moment.time_ms <= time_ms,
+            RestorePoint::Newest => true,
+            RestorePoint::Revision(revision) => moment.revision <= revision,
+            RestorePoint::Time(time_ms) => moment.time_ms <= time_ms,
         };
         let advice = match (restorable.iter().map(|chain| chain.end()).rfind(is_before), restorable.first()) {
-            _ if !is_one_line => format!("it has {}", self.choices(&restorable, " and ")),
+            _ if !is_one_lineage => format!("it has {}", self.choices(&restorable, " and ")),
             (Some(newest), _) => newest_before(newest),
             (None, Some(oldest)) => {
                 format!("the oldest moment that can be restored is {}", shown(oldest.start()))
@@ -521,8 +530,8 @@ impl ContinuousBackup {
     pub(super) fn explain(
         &self,
         chain: &Chain,
-        Stopped { problems, newest }: Stopped,
-        wanted: Wanted,
+        ReplayFailure { problems, newest }: ReplayFailure,
+        wanted: RestorePoint,
     ) -> BackupError {
         if problems.is_empty() {
             return self.outside(wanted);
@@ -550,7 +559,7 @@ fn newest_before(newest: Moment) -> String {
     )
 }
 
-fn is_same_state(first: &Found<'_>, chain: &Chain, other: &Replayed) -> bool {
+fn is_same_state(first: &Selected<'_>, chain: &Chain, other: &Replayed) -> bool {
     let store = &first.replayed.store;
     let has_same_keys =
         first.replayed.moment.revision == other.moment.revision && store.hash_at(0) == other.store.hash_at(0);

@@ -19,7 +19,7 @@ use raft_core::types::Term;
 use tempfile::TempDir;
 
 use super::catalog::{Catalog, Chain};
-use super::full::{self, Checks, Need};
+use super::full::{self, FullBackupDue, IntegrityCache};
 use super::names::{Kind, Object};
 use super::replay::Reader;
 use super::report::Survey;
@@ -113,7 +113,7 @@ impl Place {
     }
 
     fn retain_from(&self, cutoff: u64) {
-        retention::apply(&*self.target, &mut Checks::default(), &self.catalog(), None, Some(cutoff))
+        retention::apply(&*self.target, &mut IntegrityCache::default(), &self.catalog(), None, Some(cutoff))
             .expect("the directory exists");
     }
 }
@@ -218,7 +218,7 @@ impl Node {
         let directory = &self.position.as_ref().expect("the node leads").path;
         let full = full::store_checked(
             target,
-            &mut Checks::default(),
+            &mut IntegrityCache::default(),
             directory,
             copy,
             system_ms(),
@@ -418,17 +418,19 @@ fn a_full_backup_is_due_after_a_gap_or_much_time_or_many_entries() {
     let object =
         |kind, index, bytes| Object::new("c/a", kind, Moment { index, revision: 1, time_ms: 1000 }, bytes);
     let entries = |first, index, bytes| object(Kind::Entries { first }, index, bytes);
-    let need = |objects: &[Object], old_ms| {
-        full::need(&Catalog::of(objects.iter().cloned()).ends()[0], Some(old_ms))
-    };
+    let need =
+        |objects: &[Object], old_ms| full::due(&Catalog::of(objects.iter().cloned()).ends()[0], Some(old_ms));
     let full = object(Kind::Full, 5, 1 << 30);
     let limit = 2 << 30;
-    assert_eq!(need(&[entries(1, 5, 1)], 0), Need::First);
-    assert_eq!(need(&[full.clone(), entries(7, 9, 1)], 0), Need::First);
-    assert_eq!(need(&[full.clone(), entries(1, 5, 1)], 99_000), Need::After(limit));
-    assert_eq!(need(&[full.clone(), entries(2, 7, 1), entries(8, 9, 1)], 999), Need::After(limit - 2));
-    assert_eq!(need(&[full.clone(), entries(6, 9, 1)], 1000), Need::Next);
-    assert_eq!(need(&[full, entries(6, 9, limit)], 0), Need::Next);
+    assert_eq!(need(&[entries(1, 5, 1)], 0), FullBackupDue::First);
+    assert_eq!(need(&[full.clone(), entries(7, 9, 1)], 0), FullBackupDue::First);
+    assert_eq!(need(&[full.clone(), entries(1, 5, 1)], 99_000), FullBackupDue::After(limit));
+    assert_eq!(
+        need(&[full.clone(), entries(2, 7, 1), entries(8, 9, 1)], 999),
+        FullBackupDue::After(limit - 2)
+    );
+    assert_eq!(need(&[full.clone(), entries(6, 9, 1)], 1000), FullBackupDue::Next);
+    assert_eq!(need(&[full, entries(6, 9, limit)], 0), FullBackupDue::Next);
 }
 
 #[test]

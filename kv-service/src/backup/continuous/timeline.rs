@@ -34,7 +34,7 @@ pub(super) struct Cut {
 
 /// Why a chain has no entry for a time.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Miss {
+pub(super) enum TimeLookupError {
     /// The time is before the first point, or after the last one.
     Outside,
     /// The times of the commands between these moments are not known. Their revisions are those of whole objects.
@@ -94,11 +94,11 @@ pub(super) struct Timeline<'a> {
 }
 
 impl Timeline<'_> {
-    pub(super) fn cut(&self, time_ms: u64) -> io::Result<Result<Cut, Miss>> {
+    pub(super) fn cut(&self, time_ms: u64) -> io::Result<Result<Cut, TimeLookupError>> {
         let named: Vec<_> =
             self.chain.objects.iter().map(Arc::as_ref).filter(|object| object.has_time()).collect();
         let mut cuts: Vec<Cut> = Vec::new();
-        let mut miss = Miss::Outside;
+        let mut miss = TimeLookupError::Outside;
         for at in 0..named.len() {
             if named[at].end.time_ms < time_ms || (at > 0 && named[at - 1].end.time_ms >= time_ms) {
                 continue;
@@ -118,14 +118,14 @@ impl Timeline<'_> {
                     break;
                 }
                 if let Some(unreadable) = points.iter().find(|point| point.source == Source::Unreadable) {
-                    miss = Miss::Unreadable(unreadable.index - 1);
+                    miss = TimeLookupError::Unreadable(unreadable.index - 1);
                 }
             }
         }
         Ok(match cuts[..] {
             [] => Err(miss),
             [cut] => Ok(cut),
-            _ => Err(Miss::Several(cuts)),
+            _ => Err(TimeLookupError::Several(cuts)),
         })
     }
 
@@ -189,14 +189,15 @@ impl Timeline<'_> {
         named: &[&Object],
         points: &[Point],
         time_ms: u64,
-    ) -> Result<Cut, Miss> {
+    ) -> Result<Cut, TimeLookupError> {
         let Crossing { before, after, undated } = *crossing;
         let index = if after.source == Source::Mark { after.index } else { after.index - 1 };
         let earlier = named.iter().rfind(|object| object.end.index <= before.index);
-        let later = named.iter().find(|object| object.end.index >= after.index).ok_or(Miss::Outside)?;
+        let later =
+            named.iter().find(|object| object.end.index >= after.index).ok_or(TimeLookupError::Outside)?;
         let revisions = (earlier.map_or(1, |object| object.end.revision), later.end.revision);
         if let Some(unreadable) = undated.filter(|point| point.source == Source::Unreadable) {
-            return Err(Miss::Unreadable(unreadable.index - 1));
+            return Err(TimeLookupError::Unreadable(unreadable.index - 1));
         }
         let exact =
             points.iter().filter(|point| point.date.is_exact()).map(|point| (point.index, point.time_ms()));
@@ -217,7 +218,7 @@ impl Timeline<'_> {
         if undated.is_some() || !is_certain {
             let moment =
                 |point: Point, revision| Moment { index: point.index, revision, time_ms: point.time_ms() };
-            return Err(Miss::Undated(moment(before, revisions.0), moment(after, revisions.1)));
+            return Err(TimeLookupError::Undated(moment(before, revisions.0), moment(after, revisions.1)));
         }
         Ok(Cut { index, revisions, is_skewed: Directory::parse(later.directory()).is_skewed })
     }

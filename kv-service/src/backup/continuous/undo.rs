@@ -11,8 +11,8 @@ use kv_client::undo::{Action, Plan, Step};
 
 use super::catalog::Chain;
 use super::replay::{Goal, Observer, Reader, Replayed};
-use super::selection::{self, SILENCE_MS, Wanted};
-use super::source::{ContinuousBackup, Found};
+use super::selection::{self, RestorePoint, SILENCE_MS};
+use super::source::{ContinuousBackup, Selected};
 use super::undo_namespace::NamespacePlanner;
 use crate::backup::BackupError;
 use crate::config::MomentArgs;
@@ -62,11 +62,11 @@ impl Observer for Changes<'_> {
 }
 
 fn is_undisputed(chains: &[Chain]) -> bool {
-    chains.iter().all(|chain| !chain.is_flagged) && selection::is_one_line(chains.iter())
+    chains.iter().all(|chain| !chain.is_flagged) && selection::is_one_lineage(chains.iter())
 }
 
 /// Warns of the keys that did not exist at the moment, and were deleted. `deletions` has their number for each revision.
-fn warn_of_younger(plan: &mut Plan, deletions: &BTreeMap<u64, u64>) {
+fn warn_of_later_keys(plan: &mut Plan, deletions: &BTreeMap<u64, u64>) {
     let Some((revision, most)) = deletions.iter().max_by_key(|(_, count)| **count) else { return };
     let before = revision - 1;
     plan.later_revision = Some(before);
@@ -91,7 +91,7 @@ impl ContinuousBackup {
     ) -> Result<(), BackupError> {
         let as_of_ms = args.as_of_time.map(|time| Time::of(time).0);
         let own = self.of_running_cluster(args, as_of_ms)?;
-        let wanted = Wanted::of(moment);
+        let wanted = RestorePoint::of(moment);
         let (mut plan, steps) = own.reading(progress, |reader| match &args.namespace {
             Some(name) => NamespacePlanner::new(&own, reader, Namespace::new(&args.start, name)).plan(wanted),
             None => own.compare(reader, wanted, args),
@@ -134,7 +134,7 @@ impl ContinuousBackup {
         let growing: Vec<_> = self.chains.iter().filter(|chain| !ends.contains(&chain.end())).collect();
         let [running] = growing[..] else { return Err(self.ambiguous(&Vec::from_iter(&self.chains))) };
         let running = running.clone();
-        self.chains.retain(|other| selection::is_in_line(&running, other));
+        self.chains.retain(|other| selection::is_in_lineage(&running, other));
         Ok(self)
     }
 
@@ -175,10 +175,10 @@ impl ContinuousBackup {
     fn compare(
         &self,
         reader: &Reader<'_>,
-        wanted: Wanted,
+        wanted: RestorePoint,
         args: &UndoArgs,
     ) -> Result<(Plan, Vec<Step>), BackupError> {
-        let Found { chain, replayed: earlier } = self.find(reader, wanted)?;
+        let Selected { chain, replayed: earlier } = self.find(reader, wanted)?;
         let as_of = match (args.as_of, args.as_of_time) {
             (_, Some(time)) if Time::of(time).0 > chain.end().time_ms => Goal::Index(u64::MAX),
             (_, Some(time)) => Goal::Index(self.cut(reader, chain, Time::of(time).0)?.index),
@@ -228,7 +228,7 @@ impl ContinuousBackup {
         plan.checked_through = last.moment.revision;
         plan.steps = steps.len() as u64;
         plan.warnings = earlier.problems;
-        warn_of_younger(&mut plan, &younger);
+        warn_of_later_keys(&mut plan, &younger);
         Ok((plan, steps))
     }
 

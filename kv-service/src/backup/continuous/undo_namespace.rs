@@ -5,8 +5,8 @@ use kv_client::undo::{Lifetime, Plan, Step};
 
 use super::catalog::Chain;
 use super::replay::{Goal, Observer, Reader, Replayed};
-use super::selection::Wanted;
-use super::source::{ContinuousBackup, Found};
+use super::selection::RestorePoint;
+use super::source::{ContinuousBackup, Selected};
 use crate::backup::BackupError;
 use crate::config::time::Time;
 use crate::store::Store;
@@ -41,21 +41,21 @@ impl<'a> NamespacePlanner<'a> {
         Self { backup, reader, timeline: Timeline::new(&namespace), namespace, warnings: Vec::new() }
     }
 
-    /// Returns the namespace's keys at a point, or with [`Wanted::Newest`] just before its last deletion. The plan's
+    /// Returns the namespace's keys at a point, or with [`RestorePoint::Newest`] just before its last deletion. The plan's
     /// revision is 0 if the backup has no deletion. `kvctl` judges the point by the plan's lifetimes.
-    pub(super) fn plan(mut self, wanted: Wanted) -> Result<(Plan, Vec<Step>), BackupError> {
+    pub(super) fn plan(mut self, wanted: RestorePoint) -> Result<(Plan, Vec<Step>), BackupError> {
         let point = match wanted {
-            Wanted::Newest => self.search(u64::MAX)?.map(Wanted::Revision),
+            RestorePoint::Newest => self.search(u64::MAX)?.map(RestorePoint::Revision),
             given => Some(given),
         };
         let mut plan = Plan::default();
         let mut steps = Vec::new();
         if let Some(point) = point {
-            let Found { chain, replayed } = self.backup.find(self.reader, point)?;
+            let Selected { chain, replayed } = self.backup.find(self.reader, point)?;
             plan.revision = replayed.moment.revision;
             plan.time = Time(replayed.moment.time_ms).to_string();
             steps = self.objects(&replayed.store);
-            if wanted != Wanted::Newest {
+            if wanted != RestorePoint::Newest {
                 self.follow(chain, replayed, chain.end().index)?;
             }
             if !self.timeline.lifetimes().iter().any(|lifetime| lifetime.contains(plan.revision)) {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::ToSocketAddrs;
 
-use super::given::Given;
+use super::given::FlagValues;
 use crate::config::Url;
 
 pub(super) const DEFAULT_PEER: &str = "http://localhost:2380";
@@ -11,11 +11,11 @@ pub(super) const DEFAULT_TOKEN: &str = "etcd-cluster";
 pub(super) const OWN_URLS: &str = "initial-advertise-peer-urls";
 pub(super) const MEMBERS: &str = "initial-cluster";
 
-pub(super) fn name(given: &Given) -> &str {
+pub(super) fn name(given: &FlagValues) -> &str {
     given.text("name").unwrap_or("default")
 }
 
-pub(super) fn dir(given: &Given) -> String {
+pub(super) fn dir(given: &FlagValues) -> String {
     given
         .own_text("dir")
         .or(given.text("data-dir"))
@@ -23,7 +23,7 @@ pub(super) fn dir(given: &Given) -> String {
 }
 
 /// Returns the URLs of a flag, each once. With a default, the list is never empty.
-pub(super) fn urls(given: &Given, flag: &str, default: Option<&str>) -> Result<Vec<Url>, String> {
+pub(super) fn urls(given: &FlagValues, flag: &str, default: Option<&str>) -> Result<Vec<Url>, String> {
     let (mut texts, mut urls) = (given.list(flag), Vec::new());
     if texts.is_empty() {
         texts.extend(default.map(str::to_owned));
@@ -37,7 +37,7 @@ pub(super) fn urls(given: &Given, flag: &str, default: Option<&str>) -> Result<V
     Ok(urls)
 }
 
-fn parse(given: &Given, flag: &str, text: &str) -> Result<Url, String> {
+fn parse(given: &FlagValues, flag: &str, text: &str) -> Result<Url, String> {
     let text = match text.split_once(':') {
         Some((scheme @ ("unix" | "unixs"), path)) if !path.starts_with("//") => format!("{scheme}://{path}"),
         _ => text.to_owned(),
@@ -60,7 +60,7 @@ pub(super) struct Members {
 
 impl Members {
     /// A node whose directory `is_initialised` accepts an outdated list, because etcd then does not read it.
-    pub(super) fn read(given: &Given, is_initialised: bool) -> Result<Self, String> {
+    pub(super) fn read(given: &FlagValues, is_initialised: bool) -> Result<Self, String> {
         let mut own: Vec<_> = urls(given, OWN_URLS, Some(DEFAULT_PEER))?.into_iter().map(reachable).collect();
         let (mut listed, mut others) = (Vec::new(), Vec::<(String, Url)>::new());
         let entries = match entries(given) {
@@ -94,7 +94,7 @@ impl Members {
     }
 }
 
-pub(super) fn entries(given: &Given) -> Result<Vec<(String, Url)>, String> {
+pub(super) fn entries(given: &FlagValues) -> Result<Vec<(String, Url)>, String> {
     let mut entries = Vec::<(String, Url)>::new();
     for entry in given.list(MEMBERS) {
         let (name, url) = entry.split_once('=').ok_or_else(|| given.invalid(MEMBERS, "NAME=URL,…"))?;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::cluster::{self, DEFAULT_PEER, OWN_URLS};
 use super::syntax::Kind;
 use super::table::Treatment;
-use super::{Given, Translation, table, yaml};
+use super::{FlagValues, Translation, table, yaml};
 use crate::fuzz::Target;
 
 impl Target {
@@ -21,7 +21,7 @@ fn check(input: &[u8]) -> bool {
     let set = || table::flags().filter(|flag| given.contains(flag.name));
     let word = |name| format!("--{name}={}", given.text(name).unwrap_or_default()).into();
     let words: Vec<_> = set().map(|flag| word(flag.name)).collect();
-    let flags = Given::from_arguments(&words).expect("a value of the file is valid on the command line");
+    let flags = FlagValues::from_arguments(&words).expect("a value of the file is valid on the command line");
     set().for_each(|flag| assert_eq!(flags.text(flag.name), given.text(flag.name)));
     // The translation reads the data directory, so the input must not choose it.
     let dir = table::find("data-dir").expect("etcd has this flag");
@@ -33,7 +33,7 @@ fn check(input: &[u8]) -> bool {
 }
 
 /// The translation compares the node's URLs with its entries in the list of members by their IP addresses.
-fn may_resolve_names(given: &Given) -> bool {
+fn may_resolve_names(given: &FlagValues) -> bool {
     let listed = cluster::entries(given).unwrap_or_default();
     let own = cluster::urls(given, OWN_URLS, Some(DEFAULT_PEER)).unwrap_or_default();
     let mut urls = listed.iter().map(|(_, url)| url).chain(&own);

@@ -15,7 +15,7 @@ pub(super) const DEFAULT_ORIGIN: &str = "etcd's default of";
 
 /// The flags that the operator has set.
 #[derive(Debug, Default)]
-pub(super) struct Given {
+pub(super) struct FlagValues {
     values: BTreeMap<&'static str, Value>,
     /// The flags of `kvd run` that stand between those of etcd, with their values. A switch has `true` or `false`.
     pub(super) own: BTreeMap<String, String>,
@@ -32,7 +32,7 @@ struct Value {
     origin: String,
 }
 
-impl Given {
+impl FlagValues {
     /// Reads a command line without the name of the program. The last of repeated flags counts.
     ///
     /// Invariant (advice works): each flag of `kvd run` is valid here, so no message can advise a refused one. If etcd has

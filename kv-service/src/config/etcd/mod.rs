@@ -25,14 +25,14 @@ use kv_client::escape::printable;
 
 use super::extra::TUNING;
 use super::{RollbackConfig, Settings};
-use given::Given;
+use given::FlagValues;
 pub(super) use translation::Translation;
 
 /// The version of etcd that `--version` reports. It equals the version in the API.
 const VERSION: &str = "3.6.0";
 
 /// The image of `kvd` sets the variables of these settings, and `kvctl` reads those that start with `tls-`.
-const OF_OTHERS: [&str; 4] = ["alone-without-join", "client", "dir", "peer"];
+const SHARED_VARIABLES: [&str; 4] = ["alone-without-join", "client", "dir", "peer"];
 
 /// If a command line has etcd's flags, returns the subcommand that it stands for, and these flags.
 pub(super) fn recognise(words: &[OsString]) -> Option<(&'static str, &[OsString])> {
@@ -80,7 +80,7 @@ pub(super) fn translate(
 ) -> Result<Translation, clap::Error> {
     let refuse =
         |text: String| clap::Error::raw(ErrorKind::ValueValidation, format!("{}\n", printable(&text)));
-    let given = Given::from_arguments(flags).map_err(refuse)?;
+    let given = FlagValues::from_arguments(flags).map_err(refuse)?;
     if let Some(request) = ["help", "version"].into_iter().find(|name| given.is_on(name)) {
         // Scripts read the third word of the first line.
         let version = format!("Version: {VERSION}\nkvd: {}\nOS/Arch: {OS}/{ARCH}", env!("CARGO_PKG_VERSION"));
@@ -95,7 +95,7 @@ pub(super) fn translate(
         }
         if TUNING.contains(&setting) {
             translation.unset(setting);
-        } else if !OF_OTHERS.contains(&setting) && !setting.starts_with("tls-") {
+        } else if !SHARED_VARIABLES.contains(&setting) && !setting.starts_with("tls-") {
             translation.notes.push(format!("{variable} has no effect under kvd etcd: use a flag"));
         }
     }
@@ -107,7 +107,7 @@ pub(super) fn rollback_settings(
     flags: &[OsString],
     variables: &[(OsString, OsString)],
 ) -> Result<RollbackConfig, String> {
-    let given = Given::from_arguments(flags)?;
+    let given = FlagValues::from_arguments(flags)?;
     if given.is_on("help") || given.is_on("version") {
         return Err("--help and --version must come before the file names".to_owned());
     }
@@ -122,7 +122,7 @@ pub(super) fn rollback_settings(
 }
 
 /// Adds the variables to the flags, or replaces both by the settings file.
-fn complete(mut given: Given, variables: &[(OsString, OsString)]) -> Result<Given, String> {
+fn complete(mut given: FlagValues, variables: &[(OsString, OsString)]) -> Result<FlagValues, String> {
     let variable = variables.iter().find(|(name, value)| name == "ETCD_CONFIG_FILE" && !value.is_empty());
     let Some(path) = given.text("config-file").map(Path::new).or(variable.map(|(_, path)| Path::new(path)))
     else {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::cluster::{self, DEFAULT_TOKEN, MEMBERS, Members, OWN_URLS};
-use super::given::Given;
+use super::given::FlagValues;
 use super::table;
 use crate::config::{MomentArgs, Settings};
 
@@ -99,7 +99,7 @@ impl RestoreArgs {
         let peer = settings.advertise_peer.as_ref().or(listening);
         let own = self.initial_advertise_peer_urls.clone().or(peer.map(|peer| format!("{scheme}://{peer}")));
         let name = is_set("name").then(|| settings.name.clone());
-        let mut given = Given::default();
+        let mut given = FlagValues::default();
         for (flag, text) in [("name", &name), (OWN_URLS, &own), (MEMBERS, &self.initial_cluster)] {
             if let Some((flag, text)) = table::find(flag).zip(text.as_ref()) {
                 given.set(flag, text, format!("flag --{}", flag.name))?;

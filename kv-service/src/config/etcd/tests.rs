@@ -149,7 +149,7 @@ fn values_keep_the_meaning_that_they_have_in_etcd() {
 #[test]
 fn each_flag_of_kvd_run_is_valid_and_has_priority() {
     for setting in Settings::definitions().get_arguments().filter_map(clap::Arg::get_long) {
-        let given = Given::from_arguments(&[format!("--{setting}=1").into()]);
+        let given = FlagValues::from_arguments(&[format!("--{setting}=1").into()]);
         assert!(table::find(setting).is_some() || given.unwrap().own.contains_key(setting), "{setting}");
     }
     for (line, parts) in [

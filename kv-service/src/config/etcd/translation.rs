@@ -9,7 +9,7 @@ use humantime::format_duration;
 
 use super::cluster::{self, DEFAULT_PEER, DEFAULT_TOKEN, MEMBERS, Members, OWN_URLS, reachable, urls};
 use super::directory;
-use super::given::{Given, is_own_switch};
+use super::given::{FlagValues, is_own_switch};
 use super::syntax::{Kind, boolean, duration};
 use super::table::{self, Treatment};
 use crate::config::{RequestLimits, Url};
@@ -54,7 +54,7 @@ pub(in crate::config) struct Translation {
 }
 
 impl Translation {
-    pub(super) fn of(mut given: Given) -> Result<Self, String> {
+    pub(super) fn of(mut given: FlagValues) -> Result<Self, String> {
         let mut own = Self { notes: mem::take(&mut given.notes), ..Self::default() };
         let (given, dir) = (&given, cluster::dir(&given));
         let is_initialised = directory::is_initialised(Path::new(&dir));
@@ -89,7 +89,7 @@ impl Translation {
         Ok(own)
     }
 
-    fn add_own_flags(&mut self, given: &Given) -> Result<(), String> {
+    fn add_own_flags(&mut self, given: &FlagValues) -> Result<(), String> {
         for (setting, replaced) in REPLACES {
             if given.own.contains_key(setting) {
                 self.settings.remove(replaced);
@@ -142,7 +142,7 @@ impl Translation {
         }
     }
 
-    fn follow_table(&mut self, given: &Given, is_initialised: bool) -> Result<(), String> {
+    fn follow_table(&mut self, given: &FlagValues, is_initialised: bool) -> Result<(), String> {
         for flag in table::flags() {
             let Some(text) = given.text(flag.name) else { continue };
             let origin = given.origin(flag.name);
@@ -173,7 +173,7 @@ impl Translation {
     }
 
     /// Lowers the limits that are merely larger than the store supports.
-    fn cap_limits(&mut self, given: &Given) {
+    fn cap_limits(&mut self, given: &FlagValues) {
         let limits = [
             ("max-request-bytes", RequestLimits::MAX_REQUEST_BYTES),
             ("max-txn-ops", RequestLimits::MAX_TXN_OPS),
@@ -187,7 +187,7 @@ impl Translation {
         }
     }
 
-    fn clients(&mut self, given: &Given) -> Result<(), String> {
+    fn clients(&mut self, given: &FlagValues) -> Result<(), String> {
         const LISTEN: &str = "listen-client-urls";
         const ADVERTISE: &str = "advertise-client-urls";
         if given.text(LISTEN).is_some() && given.text(ADVERTISE).is_none() && !given.is_file {
@@ -216,7 +216,7 @@ impl Translation {
         Ok(())
     }
 
-    fn peers(&mut self, given: &Given, is_initialised: bool) -> Result<(), String> {
+    fn peers(&mut self, given: &FlagValues, is_initialised: bool) -> Result<(), String> {
         let listen = urls(given, "listen-peer-urls", Some(DEFAULT_PEER))?;
         self.check_callers(given, ["peer-client-cert-auth", "peer-trusted-ca-file"], &listen)?;
         self.set("peer", listen[0].address(), given.origin("listen-peer-urls"));
@@ -258,7 +258,7 @@ impl Translation {
     /// Checks a flag that demands certificates from the callers of a port.
     fn check_callers(
         &mut self,
-        given: &Given,
+        given: &FlagValues,
         [flag, authority]: [&str; 2],
         urls: &[Url],
     ) -> Result<(), String> {
@@ -278,7 +278,7 @@ impl Translation {
     }
 
     /// Both programs wait for at least one election timeout, so the value needs only its unit.
-    fn times(&mut self, given: &Given) -> Result<(), String> {
+    fn times(&mut self, given: &FlagValues) -> Result<(), String> {
         let heartbeat = given.number("heartbeat-interval").unwrap_or(100);
         let election = given.number("election-timeout").unwrap_or(1000);
         if heartbeat == 0 {
@@ -302,7 +302,7 @@ impl Translation {
         Ok(())
     }
 
-    fn history(&mut self, given: &Given) -> Result<(), String> {
+    fn history(&mut self, given: &FlagValues) -> Result<(), String> {
         const RETENTION: &str = "auto-compaction-retention";
         let quota = match given.number("quota-backend-bytes").unwrap_or(0) {
             0 => DEFAULT_QUOTA,
@@ -335,7 +335,7 @@ impl Translation {
         Ok(())
     }
 
-    fn tokens(&mut self, given: &Given) -> Result<(), String> {
+    fn tokens(&mut self, given: &FlagValues) -> Result<(), String> {
         const TOKEN: &str = "auth-token";
         let parts = if given.contains(TOKEN) { given.list(TOKEN) } else { vec!["simple".into()] };
         let option = |name: &str| parts.iter().find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
@@ -365,7 +365,7 @@ impl Translation {
         Ok(())
     }
 
-    fn passwords(&mut self, given: &Given) {
+    fn passwords(&mut self, given: &FlagValues) {
         const COST: &str = "bcrypt-cost";
         let wanted = given.number(COST).unwrap_or(bcrypt::USUAL_COST.into());
         // etcd replaces a cost that bcrypt does not define by its default.
@@ -380,7 +380,7 @@ impl Translation {
         self.set(COST, cost, given.origin(COST));
     }
 
-    fn log(&mut self, given: &Given) {
+    fn log(&mut self, given: &FlagValues) {
         let level = match given.text("log-level").unwrap_or("info") {
             "dpanic" | "panic" | "fatal" => "error",
             level => level,
@@ -409,7 +409,7 @@ impl Translation {
     }
 }
 
-fn check_feature_gates(given: &Given) -> Result<(), String> {
+fn check_feature_gates(given: &FlagValues) -> Result<(), String> {
     let is_known =
         |(name, value): (&str, &str)| FEATURE_GATES.contains(&name.trim()) && boolean(value.trim()).is_some();
     if given.list("feature-gates").iter().all(|gate| gate.split_once('=').is_some_and(is_known)) {

@@ -9,7 +9,7 @@ use std::path::Path;
 use kv_client::input::text::decode;
 
 use self::tree::Value;
-use super::given::Given;
+use super::given::FlagValues;
 use super::syntax::Kind;
 use super::table::{self, Flag};
 
@@ -17,7 +17,7 @@ const CLIENTS: &str = "client-transport-security";
 const PEERS: &str = "peer-transport-security";
 const SECTIONS: [&str; 4] = [CLIENTS, PEERS, "socket-options", "discovery-config"];
 
-pub(super) fn read(path: &Path) -> Result<Given, String> {
+pub(super) fn read(path: &Path) -> Result<FlagValues, String> {
     let file = path.display().to_string();
     let text = fs::read(path).and_then(|bytes| Ok(decode(&bytes)?));
     let text =
@@ -25,9 +25,9 @@ pub(super) fn read(path: &Path) -> Result<Given, String> {
     parse(&file, &text)
 }
 
-pub(super) fn parse(file: &str, text: &str) -> Result<Given, String> {
+pub(super) fn parse(file: &str, text: &str) -> Result<FlagValues, String> {
     let document = tree::parse(text).map_err(|error| format!("{file}: {error}"))?;
-    let mut given = Given::default();
+    let mut given = FlagValues::default();
     given.is_file = true;
     // The sections come last. etcd reads TLS settings only there, so no key of the top level may undo them.
     for (section, keys) in add(&mut given, file, "", &document)? {
@@ -38,7 +38,7 @@ pub(super) fn parse(file: &str, text: &str) -> Result<Given, String> {
 
 /// Adds the keys of a section, and returns the sections in it. The top level has the empty name.
 fn add<'a>(
-    given: &mut Given,
+    given: &mut FlagValues,
     file: &str,
     section: &str,
     keys: &'a Value,

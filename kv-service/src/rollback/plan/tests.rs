@@ -40,8 +40,8 @@ fn headers(positions: &[Position]) -> Vec<Header> {
     positions.iter().map(header).collect()
 }
 
-fn fenced(position: Position) -> Own {
-    Own { position, receipt: None, is_unused: false, wal: Wal::Fenced }
+fn fenced(position: Position) -> LocalMember {
+    LocalMember { position, receipt: None, is_unused: false, wal: Wal::Fenced }
 }
 
 fn token(exports: &[Header]) -> String {
@@ -50,7 +50,7 @@ fn token(exports: &[Header]) -> String {
 }
 
 #[track_caller]
-fn check(positions: &[Position], own: &Own, expected: &str) {
+fn check(positions: &[Position], own: &LocalMember, expected: &str) {
     let exports = headers(positions);
     let decided = choose(&exports).and_then(|target| match action(&target, &exports, own)? {
         Action::Restore { state, .. } => Ok(format!("Restore n{}", state.log.member)),
@@ -88,7 +88,11 @@ fn each_mix_of_takeover_stages_has_one_outcome() {
     ] {
         check(&exports, &fenced(own), expected);
     }
-    check(&[unswapped(1), unswapped(2)], &Own { wal: Wal::Outdated, ..fenced(unswapped(1)) }, "OutdatedWal");
+    check(
+        &[unswapped(1), unswapped(2)],
+        &LocalMember { wal: Wal::Outdated, ..fenced(unswapped(1)) },
+        "OutdatedWal",
+    );
 }
 
 #[test]
@@ -135,6 +139,6 @@ fn an_installed_state_is_replaced_only_until_etcd_has_used_it() {
         (&newer, false, Wal::Open, "UsedByEtcd"),
     ] {
         let receipt = Some(Receipt { token: token(&headers(&same)), replaced: served(1, 2, 8) });
-        check(exports, &Own { position: unswapped(1), receipt, is_unused, wal }, expected);
+        check(exports, &LocalMember { position: unswapped(1), receipt, is_unused, wal }, expected);
     }
 }

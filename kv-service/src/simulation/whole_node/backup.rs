@@ -12,7 +12,7 @@ use super::ledger::{Phase, Violation, require};
 use super::machine::TICK;
 use super::network::NODES;
 use super::node::Node;
-use super::target::{SimTarget, Trouble, true_ms};
+use super::target::{SimTarget, TargetFault, true_ms};
 use super::world::World;
 use crate::store::encode_head;
 use restores::Restores;
@@ -26,7 +26,7 @@ const STEPS: [i64; 7] = [300, -300, 5000, -5000, 3_600_000, -3_600_000, 365 * 86
 
 /// What goes wrong around the cluster, besides its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Surroundings {
+pub(super) enum Environment {
     CorrectClocks,
     WrongClocks,
     /// A second cluster writes to the target: a new one, or a copy of the disk.
@@ -35,7 +35,7 @@ pub(super) enum Surroundings {
 
 struct Run<'a> {
     world: &'a mut World,
-    surroundings: Surroundings,
+    environment: Environment,
     target: SimTarget,
     restores: Restores,
     copy: Option<Node>,
@@ -43,12 +43,12 @@ struct Run<'a> {
     step_ends_at: Duration,
 }
 
-pub(super) fn run(world: &mut World, surroundings: Surroundings) -> Result<(), Violation> {
+pub(super) fn run(world: &mut World, environment: Environment) -> Result<(), Violation> {
     let target = world.nodes[0].target.for_node();
-    let restores = Restores::new(surroundings, world.dice.next_u64());
+    let restores = Restores::new(environment, world.dice.next_u64());
     let zero = Duration::ZERO;
     let mut run =
-        Run { world, surroundings, target, restores, copy: None, trouble_ends_at: zero, step_ends_at: zero };
+        Run { world, environment, target, restores, copy: None, trouble_ends_at: zero, step_ends_at: zero };
     // The clocks are right until the first mark, because nothing could show otherwise.
     let target = run.target.clone();
     let has_mark = move |_: &World| target.bucket().objects.keys().any(|key| key.ends_with(".mark"));
@@ -69,7 +69,7 @@ pub(super) fn run(world: &mut World, surroundings: Surroundings) -> Result<(), V
     run.step_ends_at = calm_at;
     run.world.ledger.borrow_mut().phase = Phase::Calm;
     run.until("the writer finishes", |_| writer.is_finished())?;
-    if surroundings != Surroundings::SecondCluster {
+    if environment != Environment::SecondCluster {
         let since_ms = true_ms(run.world.now);
         run.until("the backup is complete", |run| {
             run.restores.is_complete(since_ms, &run.world.ledger.borrow())
@@ -117,7 +117,8 @@ impl Run<'_> {
             }
         }
         // A clock that is a little wrong from the start of a process shows only beside that of the target.
-        let is_blind = |node: &Node| self.target.bucket().trouble == Some(Trouble::Away) || node.holds_jobs;
+        let is_blind =
+            |node: &Node| self.target.bucket().trouble == Some(TargetFault::Away) || node.holds_jobs;
         for node in
             self.world.nodes.iter().filter(|node| node.handle().is_none() || node.uptime(now) < RETENTION)
         {
@@ -134,23 +135,23 @@ impl Run<'_> {
     fn begin_fault(&mut self) {
         let now = self.world.now;
         let dice = &mut self.world.dice;
-        match (dice.below(6), self.surroundings) {
+        match (dice.below(6), self.environment) {
             (0 | 1, _) if now >= self.trouble_ends_at => {
                 let mut bucket = self.target.bucket();
                 let used: u64 = bucket.objects.values().map(|object| object.bytes.len() as u64).sum();
-                let full = Trouble::Full(used + dice.pick(&[0, 2000, 20_000]));
+                let full = TargetFault::Full(used + dice.pick(&[0, 2000, 20_000]));
                 let troubles = [
-                    Trouble::Away,
+                    TargetFault::Away,
                     full,
-                    Trouble::RefusesWrites,
-                    Trouble::RefusesRemovals,
-                    Trouble::LosesAnswers,
+                    TargetFault::RefusesWrites,
+                    TargetFault::RefusesRemovals,
+                    TargetFault::LosesAnswers,
                 ];
                 bucket.trouble = Some(dice.pick(&troubles));
                 self.trouble_ends_at = now + Duration::from_secs(dice.pick(&[1, 6, 6, 30]));
                 tracing::info!(trouble = ?bucket.trouble, ?now, "the target fails");
             }
-            (2 | 3, Surroundings::WrongClocks) if now >= self.step_ends_at => {
+            (2 | 3, Environment::WrongClocks) if now >= self.step_ends_at => {
                 let clocks: Vec<_> =
                     self.world.nodes.iter().map(|node| &node.clock).chain([&self.target.clock]).collect();
                 let error_ms = dice.pick(&STEPS);
@@ -160,7 +161,7 @@ impl Run<'_> {
                 tracing::info!(wrong, error_ms, ?now, "a clock steps");
                 self.world.ledger.borrow_mut().count("steps of clocks");
             }
-            (2, Surroundings::SecondCluster) => self.start_or_end_copy(),
+            (2, Environment::SecondCluster) => self.start_or_end_copy(),
             _ => self.world.begin_fault(),
         }
     }

@@ -4,7 +4,7 @@
 //! faults and the clients with which that bug occurs. The bug #20271 concerns the pages of etcd's database file. A
 //! node has no such file, so that scenario interrupts the installation of snapshots instead.
 
-use super::backup::Surroundings;
+use super::backup::Environment;
 use super::clients::Role::{self, *};
 use super::faults::Fault::{self, *};
 use super::network::NODES;
@@ -20,7 +20,7 @@ pub(super) struct Scenario {
     /// The deployment that a random operator changes. Such a scenario has no other clients.
     pub(super) site: Option<Site>,
     /// With this, the cluster has a continuous backup.
-    pub(super) backup: Option<Surroundings>,
+    pub(super) backup: Option<Environment>,
     /// With this, some links are slow. Such a scenario has no other clients.
     pub(super) slow_links: Option<Load>,
 }
@@ -58,7 +58,7 @@ const fn operated(name: &'static str, like_etcd: bool, has_names: bool) -> Scena
     }
 }
 
-const fn backed_up(name: &'static str, nodes: &'static [usize], surroundings: Surroundings) -> Scenario {
+const fn backed_up(name: &'static str, nodes: &'static [usize], environment: Environment) -> Scenario {
     let faults = &[
         Kill,
         LosePower,
@@ -72,7 +72,7 @@ const fn backed_up(name: &'static str, nodes: &'static [usize], surroundings: Su
         Transfer,
         Snapshot,
     ];
-    Scenario { name, nodes, faults, clients: &[], site: None, backup: Some(surroundings), slow_links: None }
+    Scenario { name, nodes, faults, clients: &[], site: None, backup: Some(environment), slow_links: None }
 }
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -154,9 +154,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     operated("an operator of kvd run, with host names", false, true),
     operated("an operator of kvd etcd, with IP addresses", true, false),
     operated("an operator of kvd etcd, with host names", true, true),
-    backed_up("a continuous backup with correct clocks", &[1, 3], Surroundings::CorrectClocks),
-    backed_up("a continuous backup with wrong clocks", &[1, 3], Surroundings::WrongClocks),
-    backed_up("a continuous backup beside a second cluster", &[1], Surroundings::SecondCluster),
+    backed_up("a continuous backup with correct clocks", &[1, 3], Environment::CorrectClocks),
+    backed_up("a continuous backup with wrong clocks", &[1, 3], Environment::WrongClocks),
+    backed_up("a continuous backup beside a second cluster", &[1], Environment::SecondCluster),
 ];
 
 const fn on_slow_links(name: &'static str, load: Load) -> Scenario {
@@ -176,7 +176,7 @@ const fn silent(name: &'static str, like_etcd: bool, has_names: bool, conduct: C
     Scenario {
         nodes: &[NODES],
         site: Some(Site { like_etcd, has_names, conduct }),
-        backup: Some(Surroundings::CorrectClocks),
+        backup: Some(Environment::CorrectClocks),
         ..of_three(name, &[], &[])
     }
 }

@@ -46,7 +46,7 @@ impl SimClock {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Trouble {
+pub(super) enum TargetFault {
     /// Each call fails.
     Away,
     /// The objects may have this many bytes.
@@ -68,7 +68,7 @@ pub(super) struct Stored {
 #[derive(Default)]
 pub(super) struct Bucket {
     pub(super) objects: BTreeMap<String, Stored>,
-    pub(super) trouble: Option<Trouble>,
+    pub(super) trouble: Option<TargetFault>,
     pub(super) removed: u64,
 }
 
@@ -122,7 +122,7 @@ impl SimTarget {
 
     fn reach(&self) -> io::Result<MutexGuard<'_, Bucket>> {
         let bucket = self.bucket();
-        match self.is_killed.load(Ordering::Relaxed) || bucket.trouble == Some(Trouble::Away) {
+        match self.is_killed.load(Ordering::Relaxed) || bucket.trouble == Some(TargetFault::Away) {
             true => Err(ErrorKind::ConnectionRefused.into()),
             false => Ok(bucket),
         }
@@ -150,8 +150,10 @@ impl Target for SimTarget {
         let mut bucket = self.reach()?;
         let used: u64 = bucket.objects.values().map(|object| object.bytes.len() as u64).sum();
         match bucket.trouble {
-            Some(Trouble::Full(most)) if used + length > most => return Err(ErrorKind::StorageFull.into()),
-            Some(Trouble::RefusesWrites) => return Err(ErrorKind::PermissionDenied.into()),
+            Some(TargetFault::Full(most)) if used + length > most => {
+                return Err(ErrorKind::StorageFull.into());
+            }
+            Some(TargetFault::RefusesWrites) => return Err(ErrorKind::PermissionDenied.into()),
             _ => {}
         }
         let mut bytes = Vec::new();
@@ -161,13 +163,17 @@ impl Target for SimTarget {
         bucket
             .objects
             .insert(key.to_owned(), Stored { bytes: bytes.into(), is_of_copy: self.is_of_copy, created_ms });
-        if bucket.trouble == Some(Trouble::LosesAnswers) { Err(ErrorKind::TimedOut.into()) } else { Ok(()) }
+        if bucket.trouble == Some(TargetFault::LosesAnswers) {
+            Err(ErrorKind::TimedOut.into())
+        } else {
+            Ok(())
+        }
     }
 
     fn remove(&self, keys: &[&str]) -> io::Result<()> {
         let mut bucket = self.reach()?;
         for key in keys {
-            if bucket.trouble == Some(Trouble::RefusesRemovals) {
+            if bucket.trouble == Some(TargetFault::RefusesRemovals) {
                 return Err(ErrorKind::PermissionDenied.into());
             }
             bucket.removed += u64::from(bucket.objects.remove(*key).is_some() && key.ends_with(".kvd"));

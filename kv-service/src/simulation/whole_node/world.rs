@@ -92,8 +92,8 @@ impl World {
             operator::run(&mut self, site)?;
             return Ok(self.ledger.borrow().summary(self.network.trace()));
         }
-        if let Some(surroundings) = self.scenario.backup {
-            backup::run(&mut self, surroundings)?;
+        if let Some(environment) = self.scenario.backup {
+            backup::run(&mut self, environment)?;
             return Ok(self.ledger.borrow().summary(self.network.trace()));
         }
         self.run_until("the cluster forms", |world| world.leader_term().is_some())?;

@@ -32,16 +32,16 @@ const PART_BYTES: usize = 8 << 20;
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The time for which a restore repeats a request.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RESTORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of objects that are removed at once.
 const PARALLEL_REMOVALS: usize = 16;
 
 /// A download ends after this many breaks without progress.
-const MAX_BREAKS: u32 = 3;
+const MAX_RESUMES: u32 = 3;
 
 /// Parts of the codes with which servers refuse an object for lack of space.
-const CODES_OF_FULL: [&str; 3] = ["QuotaExceeded", "StorageFull", "Insufficient Storage"];
+const STORAGE_FULL_CODES: [&str; 3] = ["QuotaExceeded", "StorageFull", "Insufficient Storage"];
 
 pub(super) struct Bucket {
     store: AmazonS3,
@@ -64,7 +64,7 @@ impl Bucket {
         let variables = Variables::of_process();
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(3), ..BackoffConfig::default() };
         let retry = match is_patient {
-            true => RetryConfig { backoff, max_retries: 1000, retry_timeout: PATIENCE },
+            true => RetryConfig { backoff, max_retries: 1000, retry_timeout: RESTORE_RETRY_TIMEOUT },
             // A node repeats a failed step itself, and shows the error meanwhile.
             false => RetryConfig { backoff, max_retries: 3, retry_timeout: Duration::from_secs(10) },
         };
@@ -135,7 +135,7 @@ fn convert(error: object_store::Error) -> io::Error {
     }
     let kind = match error {
         object_store::Error::NotFound { .. } if !text.contains("NoSuchBucket") => ErrorKind::NotFound,
-        _ if CODES_OF_FULL.iter().any(|code| text.contains(code)) => ErrorKind::StorageFull,
+        _ if STORAGE_FULL_CODES.iter().any(|code| text.contains(code)) => ErrorKind::StorageFull,
         _ => ErrorKind::Other,
     };
     io::Error::new(kind, text.split_whitespace().collect::<Vec<_>>().join(" "))
@@ -253,7 +253,7 @@ impl Read for Download<'_> {
                 Err(error) => {
                     self.chunks = stream::empty().boxed();
                     breaks += 1;
-                    if breaks > MAX_BREAKS {
+                    if breaks > MAX_RESUMES {
                         return Err(error);
                     }
                     let range = Some(GetRange::Bounded(self.received..self.length));

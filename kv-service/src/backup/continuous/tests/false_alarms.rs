@@ -1,6 +1,6 @@
 //! Tests that correct operation raises no alarm, and that the fault which resembles it still does.
 
-use super::selection::Wanted;
+use super::selection::RestorePoint;
 use super::*;
 use crate::config::time::Time;
 use crate::store::MIN_SKIPPED;
@@ -75,7 +75,7 @@ fn a_restored_cluster_supersedes_only_a_parent_that_had_ended() {
     ] {
         let all = [chain("a", 0, [10, parent_end], has_marks), chain("b", skipped, [100, 300], true)];
         let competes = |wanted| selection::competes(&all[0], &all[1], &all, wanted, 400_000);
-        assert_eq!([Wanted::Newest, Wanted::Time(200_000)].map(competes), asks, "{case}");
+        assert_eq!([RestorePoint::Newest, RestorePoint::Time(200_000)].map(competes), asks, "{case}");
     }
 }
 

@@ -96,7 +96,7 @@ fn clusters_with_the_same_revision_are_choices() {
     assert!(place.newest().unwrap_err().to_string().contains("several clusters"));
     let restored = place.read_from("c2", &MomentArgs::default()).unwrap();
     assert!(restored.to_string().contains("of the cluster c2"), "{restored}");
-    assert_eq!(restored.origin.unwrap().unused.after, 12);
+    assert_eq!(restored.origin.unwrap().floor.after, 12);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_cluster_competes_for_a_time_only_if_it_may_be_the_original() {
         ("it has begun later", [300, 400], true, 200, false),
     ] {
         let all = [chain("a", [100, 5 * DAY], true), chain("b", other, has_marks)];
-        let wanted = selection::Wanted::Time(second * 1000);
+        let wanted = selection::RestorePoint::Time(second * 1000);
         assert_eq!(selection::competes(&all[1], &all[0], &all, wanted, 5 * DAY * 1000), competes, "{case}");
     }
 }
@@ -136,7 +136,7 @@ fn review(place: &Place, node: &Node) -> Vec<Chain> {
     let own = catalog.chain(&node.position.as_ref().unwrap().path).unwrap();
     let diverged = divergence::find(target, &catalog, &own).unwrap();
     divergence::update_flags(target, &catalog, &diverged);
-    retention::apply(target, &mut Checks::default(), &catalog, Some(&own), Some(u64::MAX)).unwrap();
+    retention::apply(target, &mut IntegrityCache::default(), &catalog, Some(&own), Some(u64::MAX)).unwrap();
     diverged
 }
 

@@ -30,7 +30,7 @@ impl Log {
         let mut store = empty_store(4);
         full::store_checked(
             &*place.target,
-            &mut Checks::default(),
+            &mut IntegrityCache::default(),
             "c1/a",
             store.clone(),
             START * 1000,

@@ -16,7 +16,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use raft_core::testing::dice::Dice;
 
-use super::{RETENTION, Surroundings};
+use super::{Environment, RETENTION};
 use crate::backup::continuous::{ContinuousBackup, Listing};
 use crate::config::time::Time;
 use crate::config::{Location, MomentArgs};
@@ -39,7 +39,7 @@ enum Asked {
 type Moment = (u64, u64);
 
 pub(super) struct Restores {
-    surroundings: Surroundings,
+    environment: Environment,
     dice: Dice,
     /// By this much, a restored time can be wrong.
     bound_ms: u64,
@@ -62,9 +62,9 @@ fn ranges(backup: &ContinuousBackup) -> (Vec<(Moment, Moment)>, String) {
 }
 
 impl Restores {
-    pub(super) fn new(surroundings: Surroundings, seed: u64) -> Self {
-        let bound_ms = if surroundings == Surroundings::WrongClocks { DRIFT_MS } else { 0 };
-        Self { surroundings, dice: Dice::new(seed, 0), bound_ms, restored: Vec::new(), newest: (0, 0) }
+    pub(super) fn new(environment: Environment, seed: u64) -> Self {
+        let bound_ms = if environment == Environment::WrongClocks { DRIFT_MS } else { 0 };
+        Self { environment, dice: Dice::new(seed, 0), bound_ms, restored: Vec::new(), newest: (0, 0) }
     }
 
     pub(super) fn widen_bound(&mut self, bound_ms: u64) {
@@ -91,11 +91,11 @@ impl Restores {
         let list = format!("{list}\n{}", target.names());
         self.newest = ranges.last().map_or((0, 0), |(_, last)| *last);
         let is_alone = target.bucket().objects.values().all(|object| !object.is_of_copy);
-        let has_true_times = is_alone && self.surroundings != Surroundings::WrongClocks;
+        let has_true_times = is_alone && self.environment != Environment::WrongClocks;
         let has_flag = target.bucket().objects.keys().any(|key| key.ends_with(FLAG));
         require!(
             ledger,
-            !has_flag || self.surroundings == Surroundings::SecondCluster,
+            !has_flag || self.environment == Environment::SecondCluster,
             "NoFalseAlarm",
             "{list}"
         );
@@ -153,10 +153,10 @@ impl Restores {
         restore: impl Fn(Asked, &mut Ledger) -> Result<Option<u64>, String>,
         ledger: &mut Ledger,
     ) {
-        let has_true_times = is_alone && self.surroundings != Surroundings::WrongClocks;
+        let has_true_times = is_alone && self.environment != Environment::WrongClocks;
         let Some(&(time_ms, before)) = self.restored.iter().rev().nth(self.dice.place(8)) else { return };
         let is_retained = now_ms - time_ms + self.bound_ms < RETENTION.as_millis() as u64 && is_alone;
-        let is_retained = is_retained && self.surroundings != Surroundings::SecondCluster;
+        let is_retained = is_retained && self.environment != Environment::SecondCluster;
         match restore(Asked::Time(time_ms), ledger) {
             Ok(Some(again)) => {
                 require!(

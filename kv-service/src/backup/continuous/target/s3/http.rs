@@ -31,7 +31,7 @@ use super::variables::Variables;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time until the head of an answer, in addition to the time for the body of the request.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A slower upload counts as failed.
 const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
@@ -108,7 +108,7 @@ impl Http {
 /// Replaces the body of an error by its summary.
 async fn refused(answer: Response<Incoming>, secrets: &[String]) -> HttpResponse {
     let (mut head, body) = answer.into_parts();
-    let body = timeout(ANSWER_TIMEOUT, Limited::new(body, MAX_ERROR_BYTES).collect()).await;
+    let body = timeout(RESPONSE_TIMEOUT, Limited::new(body, MAX_ERROR_BYTES).collect()).await;
     let body = body.ok().and_then(Result::ok).map(Collected::to_bytes).unwrap_or_default();
     let mut summary = refusal::summary(&body, secrets);
     let region = head.headers.get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
@@ -157,7 +157,7 @@ impl HttpService for Http {
         let interrupted = |error| HttpError::new(HttpErrorKind::Interrupted, error);
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(interrupted)?;
         tokio::spawn(connection);
-        let patience = ANSWER_TIMEOUT + Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
+        let patience = RESPONSE_TIMEOUT + Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
         let answer = timeout(patience, sender.send_request(request)).await;
         let answer =
             answer.map_err(|error| HttpError::new(HttpErrorKind::Timeout, error))?.map_err(interrupted)?;

@@ -20,7 +20,7 @@ pub(crate) fn warning_of_clock(now_ms: u64, needed_ms: u64) -> Option<String> {
 
 /// Two revisions after all that the clusters of a target have used.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Unused {
+pub(super) struct RevisionFloor {
     /// The highest revision in the target.
     pub(super) after: u64,
     /// A revision that a later restore cannot choose again.
@@ -29,7 +29,7 @@ pub(super) struct Unused {
     pub(super) newest_ms: u64,
 }
 
-impl Unused {
+impl RevisionFloor {
     /// No cluster creates more than one revision in a microsecond. So the time in microseconds, plus the largest lead
     /// of a revision over its time, also exceeds the lost revisions, and those of earlier restores.
     pub(super) fn of(moments: impl Iterator<Item = Moment>, now_ms: u64) -> Self {
@@ -57,9 +57,9 @@ mod tests {
             Moment { index: 5, revision: 7, time_ms: 1000 },
             Moment { index: 9, revision: 50_000_000, time_ms: 10_000 },
         ];
-        let unique = |now_ms| Unused::of(ends.into_iter(), now_ms).unique;
+        let unique = |now_ms| RevisionFloor::of(ends.into_iter(), now_ms).unique;
         assert_eq!([5_000, 11_000, 12_000].map(unique), [1_050_000_000, 51_000_000, 52_000_000]);
-        assert_eq!(Unused::of(ends.into_iter(), 0).newest_ms, 10_000);
+        assert_eq!(RevisionFloor::of(ends.into_iter(), 0).newest_ms, 10_000);
     }
 
     #[test]
