@@ -1,4 +1,4 @@
-//! The times after which a node that is short of memory gives up on a client.
+//! Timeouts for evicting clients when the node is short of memory.
 
 use std::time::Duration;
 

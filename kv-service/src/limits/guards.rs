@@ -1,31 +1,31 @@
-//! The times of the guards, which notice that a node or its cluster is broken.
+//! Intervals and timeouts of the *guards*: the background checks that detect a faulty node or cluster.
 
 use std::time::Duration;
 
 /// The time between two comparisons of the members' state hashes.
 pub(crate) const HASH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The time from the first leader to the first comparison, in which the members apply their logs.
+/// The delay between first seeing a leader and the first comparison, so that members can replay their logs.
 pub(crate) const FIRST_HASH_CHECK_DELAY: Duration = Duration::from_secs(3);
 
-/// The least time between two comparisons that other members ask for, and between two attempts of a diverged leader
-/// to hand over.
+/// The minimum time between comparisons requested by other members, and between a diverged leader's attempts to
+/// transfer leadership.
 pub(crate) const DIVERGENCE_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The interval at which a node looks for new findings for its log.
+/// How often the node checks for new problems to log.
 pub(crate) const GUARD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time between two lines about the same finding.
+/// How often a persistent problem is logged again.
 pub(crate) const GUARD_REMINDER: Duration = Duration::from_mins(1);
 
-/// The time after the last call of another cluster at which the node no longer reports it.
+/// How long the node keeps reporting another cluster after that cluster's last connection attempt.
 pub(crate) const FOREIGN_CALLER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for the copy of a member.
+/// The same, for a process that runs from a copy of a member's data directory.
 pub(crate) const REFUSED_COPY_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The node warns of a certificate this long before it expires. The alert has the same time.
+/// How long before a certificate expires the node starts warning. The alert rule uses the same threshold.
 pub(crate) const CERTIFICATE_WARNING_TIME: Duration = Duration::from_hours(30 * 24);
 
-/// The time between two lines about the same certificate.
+/// How often a certificate warning is logged again.
 pub(crate) const CERTIFICATE_REMINDER: Duration = Duration::from_hours(1);

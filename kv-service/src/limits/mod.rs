@@ -73,7 +73,7 @@ const _: () = assert!(MAX_ANONYMOUS_REQUEST_BYTES >= MAX_REQUEST_FRAME_BYTES);
 
 // --- What the budget charges ---
 
-/// The buffers of an HTTP/2 call with a short request and a short answer.
+/// The buffers of an HTTP/2 call with a short request and a short response.
 pub(crate) const HTTP2_CALL_COST_BYTES: usize = 2 << 10;
 
 /// The state of a gzip decoder.
@@ -97,7 +97,7 @@ pub(crate) const CHANGE_COST_BYTES: u64 = 256;
 /// Long results exist about this many times while the node builds, converts and encodes them.
 pub(crate) const RESULT_COST_PER_BYTE: u64 = 4;
 
-/// The approximate further memory of each of their records.
+/// The approximate overhead per record in long results.
 pub(crate) const RESULT_RECORD_COST_BYTES: u64 = 400;
 
 /// The approximate memory of a task that serves one request.
@@ -115,7 +115,7 @@ pub(crate) const WATCH_COST_BYTES: usize = 1 << 10;
 /// The approximate memory of a candidate that waits for a lock or an election, besides its request.
 pub(crate) const CANDIDATE_COST_BYTES: usize = 4 << 10;
 
-/// The approximate memory of a renewal in a batch, with its answer.
+/// The approximate memory of a renewal in a batch, with its response.
 pub(crate) const RENEWAL_COST_BYTES: usize = 160;
 
 /// The approximate memory of a decoded part of a transaction (a comparison or an operation) with its result.
@@ -127,23 +127,23 @@ pub(crate) const MAX_UNCHARGED_TXN_PARTS: usize = 8;
 /// The memory of a call includes this many bytes of its request.
 pub(crate) const MAX_UNCHARGED_REQUEST_BYTES: usize = 1 << 10;
 
-/// Shorter answers are not counted, because the memory of their call includes them.
+/// Shorter responses are not counted, because the memory of their call includes them.
 pub(crate) const MIN_CHARGED_RESPONSE_BYTES: usize = 1 << 10;
 
 // A connection can open a watch even if the budget is used up.
 const _: () = assert!(STREAM_COST_BYTES + WATCH_COST_BYTES < GUARANTEED_CONNECTION_BYTES);
 
-// --- Unread answers ---
+// --- Unread responses ---
 
-/// While a stream has more unread bytes than this, it produces no further answer. A stream is a call of the etcd API, or
-/// a native connection. The limit is low, so that the changes for many slow watches wait in the history.
+/// While a stream has more unread bytes than this, it produces no further response. A stream is a call of the etcd API,
+/// or a native connection. The limit is low, so that the changes for many slow watches wait in the history.
 pub(crate) const MAX_UNREAD_BYTES: usize = 64 << 10;
 
 /// The time between two checks of the memory that a copy of the store keeps.
 pub(crate) const COPY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// No write that returns values starts while the running ones of its connection expect this many bytes. Their real
-/// results can be longer, so the budget alone would admit too many.
+/// A write that returns values waits while its connection's running writes have reserved this much for results. Actual
+/// results can be larger, so the budget alone would admit too many writes.
 pub(crate) const MAX_EXPECTED_RESULT_BYTES: usize = 24 << 20;
 
 /// The memory that the first write of a connection reserves for its results.
@@ -172,14 +172,14 @@ const _: () = assert!(MIN_RESULT_RESERVATION_BYTES <= MAX_RESULT_RESERVATION_BYT
 /// The pause before the next `accept` after one has failed, for example because of too many open files.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// A node without memory for connections still accepts this many clients. It closes connections down to half as many.
+/// A node that is out of memory still accepts this many connections, and evicts down to half as many.
 pub(crate) const MIN_CONNECTIONS_WITHOUT_MEMORY: u32 = 128;
 
 /// The maximum lifetime of a connection that is restricted to health checks. The number of connections is
 /// limited, so long-lived restricted connections could lock out other clients.
 pub(crate) const RESTRICTED_CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for the client's hello message.
+/// The timeout for the client's hello message.
 pub(crate) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// During a takeover, the node closes an HTTP/2 connection that sends no request within this time.
@@ -248,7 +248,7 @@ pub(crate) const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(20);
 /// kernel, so a slow reader must find pings between the data to show that it is alive.
 pub(crate) const MAX_UNCONFIRMED_BYTES: usize = 128 << 10;
 
-/// The maximum number of answered calls of a connection whose requests the node lets finish.
+/// The maximum number of uploads per connection that the node drains after responding early.
 pub(crate) const MAX_DISCARDED_REQUESTS_PER_CONNECTION: usize = 1024;
 
 // hyper panics if the buffer of an HTTP/1 connection is smaller.
@@ -294,11 +294,11 @@ pub(crate) const MAX_INLINE_CONNECTIONS: usize = 512;
 /// All further connections of a round move to the workers after this time.
 pub(crate) const MAX_INLINE_ROUND_TIME: Duration = Duration::from_millis(20);
 
-/// A connection moves to the workers after a poll that needs this much processor time.
+/// A connection moves to the workers after a poll that needs this much CPU time.
 pub(crate) const MAX_INLINE_POLL_TIME: Duration = Duration::from_micros(500);
 
-/// Reading the processor time is a system call. So the thread measures only this many polls of a connection,
-/// after one that was slow: either the connection is expensive, or the thread was preempted.
+/// Reading the CPU time is a system call. So the thread measures only this many polls of a connection, after one that
+/// was slow: either the connection is expensive, or the thread was preempted.
 pub(crate) const MAX_MEASURED_POLLS: u8 = 8;
 
 /// How long a connection stays on the workers.
@@ -310,10 +310,10 @@ pub(crate) const MAX_INLINE_COMMAND_BYTES: usize = 4 << 10;
 /// The consensus thread decodes no transaction with more parts than this.
 pub(crate) const MAX_INLINE_TXN_PARTS: usize = 256;
 
-/// The consensus thread converts no answer that is longer than this.
+/// The consensus thread converts no response that is longer than this.
 pub(crate) const MAX_INLINE_RESPONSE_BYTES: usize = 256 << 10;
 
-/// An answer about at most this many keys or leases needs no other thread.
+/// A response about at most this many keys or leases needs no other thread.
 pub(crate) const MAX_INLINE_LEASE_ITEMS: u64 = 64;
 
 // An expensive connection moves alone, before it makes the other connections of its round move.
@@ -321,12 +321,12 @@ const _: () = assert!(MAX_INLINE_POLL_TIME.as_nanos() < MAX_INLINE_ROUND_TIME.as
 
 // --- Reads and writes ---
 
-/// The longest time limit that a client can set for a request. If the node's default time limit is longer,
-/// the default is the maximum instead.
+/// The longest timeout that a client can set for a request. If the node's default timeout is longer, the default is the
+/// maximum instead.
 pub(crate) const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The follower stops waiting at most this long before the time limit of a request, so that its own answer
-/// comes first. That answer says more than a timeout.
+/// A follower stops waiting up to this long before a request's deadline, so that the client gets a specific response
+/// instead of a timeout.
 pub(crate) const MAX_FORWARD_MARGIN_TIME: Duration = Duration::from_millis(100);
 
 /// The maximum number of keys that the comparisons and reads of a write may visit. Deletes have no limit,
@@ -388,10 +388,10 @@ impl PermitLimits {
     }
 }
 
-/// The pages of a worker's eight reads and their encodings take an eighth of this.
+/// Eight times the memory that a worker's eight concurrent reads need for their pages and encoding.
 const MIN_MEMORY_PER_WORKER_BYTES: u64 = 128 << 20;
 
-/// The most workers that a node starts by default. Further ones add no permits, and cache no freed memory. The headroom
+/// The maximum default number of workers. Additional workers get no permits and cache no freed memory. The headroom
 /// covers the first two.
 pub(crate) fn affordable_workers(memory_limit: u64) -> usize {
     usize::try_from(memory_limit / MIN_MEMORY_PER_WORKER_BYTES).unwrap_or(usize::MAX).max(2)
@@ -427,7 +427,7 @@ pub(crate) const LONG_RESULT_PERMITS: PermitLimits = PermitLimits::new(1, 2);
 /// a disconnected client does not wait indefinitely.
 pub(crate) const MAX_WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first pause of a watch that waits for its client to read earlier answers.
+/// The first pause of a watch that waits for its client to read earlier responses.
 pub(crate) const MIN_WATCH_BACKOFF: Duration = Duration::from_millis(20);
 
 /// The pause of such a watch doubles up to this time.
@@ -462,13 +462,13 @@ const _: () = assert!(MIN_PROGRESS_BACKOFF.as_nanos() <= MAX_PROGRESS_BACKOFF.as
 
 // --- Leases ---
 
-/// The ids that the leader chooses have 14 digits, because the JSON of some clients, such as Lua's, keeps no more.
+/// Generated lease IDs have 14 digits, because some JSON libraries, such as Lua's, preserve no more.
 pub(crate) const MIN_CHOSEN_LEASE_ID: u64 = 10_u64.pow(13);
 
-/// The minimum time to live of a lease of the etcd API. The node replaces a shorter time by this value.
+/// The minimum TTL of a lease of the etcd API. The node replaces a shorter time by this value.
 pub(crate) const MIN_LEASE_TTL_SECONDS: i64 = 1;
 
-/// The time to live of a lease that the node creates for a candidate without a lease.
+/// The TTL of a lease that the node creates for a candidate without a lease.
 pub(crate) const DEFAULT_CANDIDATE_TTL_MS: u64 = 60_000;
 
 /// The maximum number of leases in a batch. The leader renews them in one iteration of its loop.
@@ -483,7 +483,7 @@ pub(crate) const MAX_WAITING_RENEWALS_PER_STREAM: usize = 8 * MAX_RENEWALS_PER_B
 /// The pause before the next attempt to renew a lease.
 pub(crate) const RENEWAL_BACKOFF: Duration = Duration::from_millis(5);
 
-/// The maximum number of leases in an answer.
+/// The maximum number of leases in a response.
 pub(crate) const MAX_LEASES_PER_PAGE: usize = 30_000;
 
 /// The node adds no more keys of a lease to a page once its keys have this total length.
@@ -548,18 +548,17 @@ pub(crate) const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time between two checks whether the node applies entries.
 pub(crate) const APPLY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The time limit for reading the store. The store is not available while another thread loads a snapshot, or
-/// applies an entry that takes long. After this time limit, the service sends the status without the data of
-/// the store.
+/// The timeout for reading the store. The store is not available while another thread loads a snapshot, or applies an
+/// entry that takes long. After this timeout, the service sends the status without the data of the store.
 pub(crate) const STORE_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The time limit for the status of another node. A long election timeout extends it.
+/// The timeout for the status of another node. A long election timeout extends it.
 pub(crate) const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time limit for the leader's answer to a claim. The claiming node waits longer.
+/// The timeout for the leader's response to a claim. The claiming node waits longer.
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The pause between two measurements of the round-trip times, and the time limit of each.
+/// The pause between two measurements of the round-trip times, and the timeout of each.
 pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The number of election timeouts without a leader after which the node requests the status of the other
@@ -569,10 +568,10 @@ pub(crate) const MAX_SILENT_ELECTION_TIMEOUTS: u32 = 3;
 /// The minimum time between two requests for the status of the other members.
 pub(crate) const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The pause before a change of the members is tried again, and between two checks of a learner.
+/// The pause before a membership change is tried again, and between two checks of a learner.
 pub(crate) const MEMBER_CHANGE_BACKOFF: Duration = Duration::from_millis(10);
 
-/// The time for which clients of a starting node wait in the backlog, before they get the reason why it waits.
+/// How long a starting node leaves clients in the listen backlog before telling them what it is waiting for.
 pub(crate) const QUIET_START_TIME: Duration = Duration::from_secs(1);
 
 /// The connections of one port that a waiting node answers at once.

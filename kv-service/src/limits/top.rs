@@ -1,4 +1,4 @@
-//! The limits of the counts for `kvctl top`, and of the log of slow requests.
+//! Limits for the `kvctl top` counters and the slow request log.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ pub(crate) const MAX_SEGMENTS_PER_PREFIX: usize = 3;
 /// The length of the prefix of a key that has no separator and no name before a number.
 pub(crate) const MIN_PREFIX_BYTES: usize = 4;
 
-/// The items that compete for the same places of a sketch. Their hashes fill one cache line.
+/// The slots per sketch bucket. Their hashes fill one cache line.
 pub(crate) const ITEMS_PER_BUCKET: usize = 8;
 
-/// A sketch has 512 places, and keeps each item that causes more than about 0.2% of its load.
+/// Gives a sketch 512 slots, enough to keep every item that causes more than about 0.2% of its load.
 pub(crate) const BUCKETS_PER_SKETCH: usize = 64;
 
-/// The sets of sketches of a node. Each has about 400 KiB, and threads share one only above this number.
+/// Each thread has its own shard of sketches, about 400 KiB. Beyond this number, threads share shards.
 pub(crate) const MAX_COUNT_SHARDS: usize = 16;
 
-/// A sketch decides which items to keep as if each call and each write had this many further bytes.
+/// The weight of one call or write, in bytes, when a sketch decides which items to keep.
 pub(crate) const CALL_WEIGHT_BYTES: u64 = 1 << 10;
 
 /// The items of each kind that a node reports to another node, for each measure.
@@ -44,16 +44,16 @@ pub(crate) const MAX_SCANNED_KEYS_PER_TURN: usize = 20_000;
 /// The time after which a node reports the load without the stored keys.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A node reuses a scan for this multiple of its duration. So open pages use at most 5% of one core.
+/// A scan is cached for this multiple of its duration, so open dashboards use at most 5% of one core.
 pub(crate) const PAUSES_PER_SCAN: u32 = 20;
 
-/// The time above which a request is slow. The leader logs the stages of its own slow writes from the same time.
+/// The slow request threshold. The leader also uses it when logging the stages of slow writes.
 pub(crate) const DEFAULT_SLOW_REQUEST_TIME: Duration = Duration::from_millis(500);
 
-/// The lines about slow requests that a node logs at once.
+/// The burst size of the slow request log.
 pub(crate) const MAX_SLOW_LINES_PER_BURST: u32 = 10;
 
-/// The time between two further lines.
+/// The minimum time between log lines after a burst.
 pub(crate) const SLOW_LINE_INTERVAL: Duration = Duration::from_secs(1);
 
 // The length of a prefix is stored in one byte.

@@ -1,4 +1,4 @@
-//! The errors that end the connection of a client.
+//! The errors that end a client connection.
 
 use std::io;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use kv_client::protocol::{HeadError, HelloRefusal, PREAMBLE};
 use raft_net::frame::{FrameError, TooLong};
 use raft_net::preamble::PreambleError;
 
-/// Why the connection of a client ended. Other connections are not affected.
+/// Why a client connection ended. Other connections are not affected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum ConnectionError {
@@ -20,13 +20,13 @@ pub(crate) enum ConnectionError {
     OtherVersion(#[from] PreambleError),
     #[error("the client sent no hello within {0:?}")]
     NoHello(Duration),
-    #[error("the client left before its hello was complete")]
+    #[error("the client disconnected during the handshake")]
     Left,
     /// The client was refused, and has received the reason.
     #[error("refused: {0}")]
     Refused(#[from] HelloRefusal),
     /// The connection has stalled in the middle of a frame.
-    #[error("no progress for {0:?}: the client hangs or has become unreachable")]
+    #[error("no progress for {0:?}: the client is hung or unreachable")]
     Stalled(Duration),
     /// The client sends its request so slowly that it would hold its reserved memory for too long.
     #[error(
@@ -39,10 +39,10 @@ pub(crate) enum ConnectionError {
     /// The bytes are not a valid frame.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// The answer is too long for a frame.
+    /// The response is too long for a frame.
     #[error("a reply cannot be sent: {0}")]
     Answer(#[from] TooLong),
-    /// An answer was too long for a frame, so the client would never receive it.
+    /// A response was too long for a frame, so the client would never receive it.
     #[error("a reply exceeded the limits of the protocol")]
     Unanswerable,
     #[error(
@@ -50,7 +50,7 @@ pub(crate) enum ConnectionError {
          open; otherwise raise --request-memory, or give the node more memory"
     )]
     Evicted,
-    #[error("the node has no memory for the watch of another connection")]
+    #[error("watch rejected: the node has no memory for more client connections")]
     NoMemory,
     #[error(transparent)]
     Http(#[from] hyper::Error),

@@ -1,7 +1,7 @@
-//! The handlers of the etcd v3 API, so that clients of etcd work without changes.
+//! The handlers of the etcd v3 API, so that etcd clients work without changes.
 //!
-//! Each handler converts a call to requests for the [`Service`](crate::service::Service), and its answers to
-//! etcd's responses. Every node serves every call. `http::routes` has the table of calls.
+//! Each handler converts a call to requests for the [`Service`](crate::service::Service), and its responses to etcd's
+//! responses. Every node serves every call. `http::routes` has the table of calls.
 
 pub(super) mod auth;
 pub(super) mod cluster;

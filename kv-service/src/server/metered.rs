@@ -1,5 +1,5 @@
-//! Counts the bytes of a connection. They distinguish a busy client from one that hoards memory.
-//! `kvctl top` also shows them.
+//! Wraps a socket to count its traffic. Eviction uses the counts to tell busy clients from stalled ones, and `kvctl
+//! top` displays them.
 
 use std::io;
 use std::pin::Pin;

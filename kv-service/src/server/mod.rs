@@ -88,8 +88,8 @@ impl Monitoring {
     }
 }
 
-/// Above the limit, a new connection replaces the oldest one. So idle connections cannot make a probe fail.
-/// Refused clients go first, because they reconnect at once, and would displace an operator who is still logging in.
+/// A bounded set in which a new connection replaces the oldest, so that idle connections cannot make a probe fail.
+/// Refused clients are replaced first: they reconnect immediately, and would displace an operator who is logging in.
 #[derive(Default)]
 struct NewestConnections {
     most: usize,
@@ -257,17 +257,20 @@ async fn operator_timeout(was_refused: &AtomicBool) {
 }
 
 async fn pause_after(error: io::Error) {
-    tracing::warn!(%error, "cannot accept a client's connection; retrying");
+    tracing::warn!(%error, "cannot accept a client connection; retrying");
     sleep(ACCEPT_BACKOFF).await;
 }
 
 impl Clients {
-    /// Waits until all clients have received their answers, but at most for `limit`. The caller
-    /// must first signal the shutdown through `ServerContext::stopping`.
+    /// Waits until all clients have received their responses, but at most for `limit`. The caller must first signal the
+    /// shutdown through `ServerContext::stopping`.
     pub(crate) async fn drain(&mut self, limit: Duration) {
         let all_left = async { while self.connections.join_next().await.is_some() {} };
         if timeout(limit, all_left).await.is_err() {
-            tracing::debug!(clients = self.connections.len(), "clients still wait for replies");
+            tracing::debug!(
+                clients = self.connections.len(),
+                "shutting down while clients are still waiting for responses"
+            );
         }
     }
 }

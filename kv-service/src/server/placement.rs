@@ -1,11 +1,11 @@
-//! Chooses the thread of a connection on a machine with few cores.
+//! Chooses which thread runs a connection.
 //!
-//! There, waking another thread costs more than a small request. So a connection runs on the consensus thread while it
-//! causes little work, and moves to the workers for a while otherwise. With more cores, all connections stay on the
-//! workers.
+//! On a machine with few cores, waking another thread costs more than serving a small request. A connection therefore
+//! runs on the consensus thread while it is cheap, and moves to the workers for a while when it is not. With more
+//! cores, all connections stay on the workers.
 //!
-//! Invariant (consensus first): a task of the consensus thread waits behind connections for about
-//! [`MAX_INLINE_ROUND_TIME`] at most. A *round* polls each ready task once.
+//! Invariant (consensus first): connections delay a consensus task by at most about [`MAX_INLINE_ROUND_TIME`]. A
+//! *round* polls each ready task once.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -24,13 +24,13 @@ use crate::limits::{
 use crate::tasks::workers::Workers;
 
 thread_local! {
-    /// The time of the connections since the end of an earlier round.
+    /// The time spent polling connections since the last reset, which happens at the end of a round.
     static USED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// Whether the connection that this thread polls is about to do long work.
     static LEAVES: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The consensus thread, if a new connection beside `open` others starts there.
+/// Returns the consensus thread if a new connection should start there, given `open` existing connections.
 pub(super) fn shared_thread(workers: &Workers, open: usize) -> Option<&Handle> {
     workers.shared_thread().filter(|_| open < MAX_INLINE_CONNECTIONS)
 }

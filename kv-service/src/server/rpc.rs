@@ -4,10 +4,10 @@
 //!  exchange: requests ─► handler ─► call ─► Service
 //!            responses ◄───┘
 //! ```
-//! Invariant (bounded memory): requests, answers, streams and watches count towards the memory of the [`Client`]. Each
-//! stream has its own [`Backpressure`](crate::service::Backpressure), so an unread one delays no other call. A watch does
-//! not queue changes in memory. It reads the next changes from the history of the store when its client has read enough
-//! of the earlier changes.
+//! Invariant (bounded memory): requests, responses, streams and watches count towards the memory of the [`Client`].
+//! Each stream has its own [`Backpressure`](crate::service::Backpressure), so an unread one delays no other call. A
+//! watch does not queue changes in memory. It reads the next changes from the history of the store when its client has
+//! read enough of the earlier changes.
 
 pub(super) mod body;
 pub(super) mod call;
@@ -47,7 +47,8 @@ pub(crate) enum Scope {
     /// Only requests for the health and the metrics of the node, because the node already serves the maximum
     /// number of clients.
     Full,
-    /// Also the requests with which an operator frees memory, because the node has none for another client.
+    /// Like `Full`, plus the requests that an operator needs to free memory. Used when there is no memory for more
+    /// clients.
     NoMemory,
     /// Only requests for the health, the version and the metrics, which need no login.
     Monitoring,
@@ -85,16 +86,16 @@ pub(crate) struct Api {
     pub(super) connection: Access,
     /// Whether the node runs the call for a client whose certificate names no user.
     is_guest: bool,
-    /// The secret of the tokens at the login. The logout of all clients replaces it.
+    /// The token-signing secret at login. Logging out all clients replaces it.
     secret: Option<[u8; 32]>,
-    /// Whether the last range of the connection had the key of `etcdctl endpoint health`.
+    /// Whether the connection's last `Range` read the key that `etcdctl endpoint health` uses.
     checks_health: Arc<AtomicBool>,
     /// Keeps the token of the call from expiring.
     _token: Option<InUse>,
     pub(super) client: Arc<Client>,
     /// How the memory of a partly received request counts.
     arriving: Use,
-    /// The reads that were refused for their long answers take turns, so that they do not all run again at once.
+    /// Limits concurrent retries of reads that were refused for lack of response memory.
     retries: Arc<Semaphore>,
     /// Becomes `true` when the node begins to stop.
     pub(super) stopping: watch::Receiver<bool>,

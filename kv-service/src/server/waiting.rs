@@ -1,5 +1,6 @@
-//! Answers the clients of a node that waits for other nodes before its consensus module starts. The node is alive,
-//! because a restart would not help. All other requests get the reason of the wait.
+//! Serves the client port during startup, while the node waits for its peers and Raft is not running yet.
+//!
+//! Liveness probes pass, because a restart would not help. All other requests fail with the reason for the wait.
 
 use std::convert::Infallible;
 use std::future::ready;

@@ -1,5 +1,8 @@
-//! Delays or refuses a write that can delay other clients, or need much memory. A proposed write is applied on all nodes,
-//! so these checks come first. A follower checks before it forwards, and the leader checks again.
+//! Admission control: delays or rejects writes that could hold up other clients or need a lot of memory.
+//!
+//! Once proposed, a write is applied on every node, so these checks must come first. A follower runs them before
+//! forwarding, and the leader runs them again. *Whole results* are the unpaginated ranges that etcd clients expect from
+//! a transaction.
 
 use std::sync::Arc;
 
@@ -22,11 +25,11 @@ use crate::limits::{
 use crate::memory::Growth;
 use crate::store::{MAX_WHOLE_BYTES, Store};
 
-/// What a write holds until it is answered.
+/// The memory and permits that a write holds until its response is sent.
 #[derive(Default)]
 pub(super) struct Admitted {
     pub(super) results: Option<Share>,
-    /// The length of the whole results for which the node has memory.
+    /// The maximum size of whole results that the node has memory for.
     pub(super) result_bytes: Option<usize>,
     permits: Vec<Permit>,
 }
@@ -47,7 +50,7 @@ impl From<Refusal> for Rejected {
     }
 }
 
-/// The work that the command itself shows, with its size.
+/// The kinds and sizes of expensive work that are evident from the command alone.
 fn known_work(request: &Request) -> impl Iterator<Item = (Work, usize)> + use<> {
     let long =
         Some((Work::LongWrite, request.command.len())).filter(|(_, bytes)| *bytes > MAX_SHORT_WRITE_BYTES);
@@ -64,7 +67,7 @@ async fn wait_for_memory<T>(reply: &Reply, try_reserve: impl Fn() -> Option<T>) 
 }
 
 impl Service {
-    /// Executes a request as soon as the store has memory for its growth. The leader decides that.
+    /// Executes a request once the store has memory to grow by its size. Only the leader waits for that memory.
     pub(super) fn admit_request(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let Some(bytes) = request.growth() else { return self.admit_work(request, reply) };
         if let Some(growth) = self.parts.memory.try_grow(bytes) {
@@ -156,7 +159,7 @@ impl Service {
             self.check_deletion(request).await?;
         }
         let (mut admitted, client, caller) = (Admitted::default(), reply.client(), request.context.caller);
-        // Such a write may also copy as much as it may return.
+        // For such a write, the limit on copied bytes is as high as the limit on returned bytes.
         if caller.wants_whole_results && (request.costs.returns_values || request.effect == Effect::Copies) {
             admitted = self.admit_long_results(request, reply).await?;
             if request.effect == Effect::Copies {
@@ -205,8 +208,7 @@ impl Service {
         }
     }
 
-    /// Returns a length up to which the node builds the whole results of a write. Rejects a write whose results do not
-    /// fit now.
+    /// Returns the size limit for a write's whole results, or rejects the write if they would not fit in memory now.
     async fn result_bytes(&self, request: &Request) -> Result<usize, Rejected> {
         let available = self.parts.memory.spare() / LONG_RESULT_PERMITS.per_node(0) as u64;
         if available >= 2 * RESULT_COST_PER_BYTE * MAX_WHOLE_BYTES as u64 {

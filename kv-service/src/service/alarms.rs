@@ -1,9 +1,9 @@
-//! Raises and clears the alarm `NOSPACE`.
+//! Raises and clears the `NOSPACE` alarm.
 //!
-//! Alarms are replicated, so each member shows the same ones. The leader raises an *automatic* alarm when the cluster
-//! runs out of room, and clears it when there is room again. That alarm only reports: the quota and the memory refuse the writes. If
-//! an operator disarms it, the next refused write raises it again. An alarm that a client has raised refuses writes
-//! until a client disarms it.
+//! Alarms are replicated, so every member lists the same alarms. The leader raises an *automatic* alarm when the
+//! cluster runs out of quota, memory or disk space, and clears it once space is free. That alarm is only informational:
+//! the quota and memory checks reject the writes. If an operator disarms it, the next rejected write raises it again. A
+//! *manual* alarm, raised by a client, blocks writes until a client disarms it.
 
 use std::mem;
 use std::sync::atomic::AtomicBool;
@@ -18,7 +18,7 @@ use crate::config::ServiceConfig;
 use crate::store::{Alarm, AlarmKind, ExtraCommand, VERSION_3};
 use crate::tasks::retention::{self, PAUSE};
 
-/// A lack of room that no replicated alarm reports yet.
+/// An out-of-space condition that has no replicated alarm yet.
 #[derive(Debug, Default)]
 pub(super) struct Unreported {
     exists: AtomicBool,
@@ -26,7 +26,7 @@ pub(super) struct Unreported {
 }
 
 impl Service {
-    /// Keeps the store within its limits, and reports a lack of room. Returns when the node has stopped.
+    /// Keeps the store within its limits, and maintains the `NOSPACE` alarm. Returns when the node stops.
     pub(crate) async fn run_retention(&self) {
         let Shared { quota, clock, .. } = self.parts.shared.clone();
         let ServiceConfig { retention: limits, history_revisions: revisions, deleted_stay, .. } =
@@ -41,7 +41,7 @@ impl Service {
     /// The active alarms, according to the entries that this node has applied.
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.parts.shared.alarms.list();
-        // Full disks or an old cluster version can prevent the entry.
+        // Full disks or an old cluster version can keep the alarm from being committed.
         let leads = self.observed.borrow().own_term_committed;
         if (leads || !self.replicates_alarms())
             && self.unreported.exists.load(Relaxed)
@@ -68,14 +68,14 @@ impl Service {
         self.cluster_version() >= Some(VERSION_3)
     }
 
-    /// Prepares the disarming of `NOSPACE`. Waits until the leader has measured the store again, so that the next
-    /// write can use the room that the operator has just made.
+    /// Before `NOSPACE` is disarmed, waits for the leader to measure the store again, so that the next write can use
+    /// the space that the operator just freed.
     pub(crate) async fn prepare_disarm(&self) {
         sleep(2 * PAUSE).await;
         self.unreported.exists.store(false, Relaxed);
     }
 
-    /// Whether the cluster has been out of room since the last call. The leader has then removed the history.
+    /// Whether the cluster ran out of space since the last call, in which case the leader compacted the history.
     pub(crate) fn take_was_full(&self) -> bool {
         self.was_full.swap(false, Relaxed) || self.is_full()
     }
@@ -132,7 +132,7 @@ impl Service {
                 Some(alarm) if is_measured && !is_full && !self.parts.memory.lacks_room() => {
                     ExtraCommand::ClearAlarm(alarm)
                 }
-                // While the node applies its log again, the store can be larger than it is in the cluster.
+                // During log replay, the local store can be larger than the cluster's current store.
                 None if is_measured && self.unreported.exists.load(Relaxed) => {
                     ExtraCommand::RaiseAlarm(self.own_alarm())
                 }
@@ -143,7 +143,7 @@ impl Service {
                 command.encode(&mut body);
                 match self.parts.shared.clock.propose_encoded(&self.parts.node, term, body).await {
                     Ok(_) => self.unreported.exists.store(false, Relaxed),
-                    Err(error) => tracing::debug!(%error, "cannot change the alarm NOSPACE yet; retrying"),
+                    Err(error) => tracing::debug!(%error, "cannot update the NOSPACE alarm yet; retrying"),
                 }
             }
         }

@@ -1,5 +1,7 @@
-//! Tracks whether this node can serve, for the probes and for streams. A client cannot tell a silent stream from a quiet cluster, so a node
-//! that cannot serve ends its streams, and the clients continue at another node.
+//! Tracks whether this node can serve clients, for health probes and long-lived streams.
+//!
+//! A client cannot tell a stuck stream from an idle cluster, so an unhealthy node ends its streams, and the clients
+//! resume them on another node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +28,7 @@ pub(crate) struct Condition {
     pub(crate) is_stuck: bool,
     /// The node is no longer a member of its cluster.
     pub(crate) is_removed: bool,
-    /// The node has other data than the majority.
+    /// The node's data differs from the majority's.
     pub(crate) has_diverged: bool,
     /// The last applied entry, if the entries after it have been pending for too long.
     pub(crate) stalled_at: Option<LogIndex>,

@@ -12,8 +12,8 @@ use crate::limits::{MAX_UNREAD_BYTES, MIN_CHARGED_RESPONSE_BYTES};
 /// The unread bytes of one stream. All clones share the same counter. The bytes also count towards the memory budget,
 /// which is the only limit that the streams of a connection share.
 ///
-/// Invariant (bounded answers): a stream produces its next answer only while it has at most [`MAX_UNREAD_BYTES`] unread,
-/// and the budget admits that answer.
+/// Invariant (bounded answers): a stream produces its next response only while it has at most [`MAX_UNREAD_BYTES`]
+/// unread, and the budget admits that answer.
 #[derive(Clone, Debug)]
 pub(crate) struct Backpressure(Arc<Counter>);
 
@@ -45,7 +45,7 @@ impl Backpressure {
         self.unread() <= MAX_UNREAD_BYTES
     }
 
-    /// Whether the client has read enough, and the budget has memory for an answer of this length.
+    /// Whether the client has read enough, and the budget has memory for a response of this length.
     pub(crate) fn admits(&self, bytes: usize) -> bool {
         self.is_ready() && self.0.memory.admits(Use::Unread, bytes)
     }
@@ -68,7 +68,7 @@ impl Backpressure {
         }
     }
 
-    /// Adds the length of `data` to the counter until the returned `Bytes` is dropped. Ignores short answers.
+    /// Adds the length of `data` to the counter until the returned `Bytes` is dropped. Ignores short responses.
     pub(crate) fn count(&self, data: impl Into<Bytes>) -> Bytes {
         let data = data.into();
         if data.len() < MIN_CHARGED_RESPONSE_BYTES {

@@ -14,7 +14,7 @@ use crate::backup::data_dir::continue_with_log;
 use crate::limits::FAILED_STEP_BACKOFF;
 use crate::store::Store;
 
-/// What a node without a leader does.
+/// How a node without a leader handles a backup request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WithoutLeader {
     Refuses,
@@ -23,10 +23,11 @@ pub(crate) enum WithoutLeader {
 }
 
 impl Service {
-    /// Returns a copy of the store. While the node has a leader, it has all writes that were acknowledged before.
+    /// Returns a copy of the store. If the node has a leader, the copy includes every write acknowledged before this
+    /// call.
     ///
     /// # Errors
-    /// The user does not have all permissions, or the read has failed.
+    /// The user lacks the `root` role, or the read failed.
     pub(crate) async fn copy_for_backup(
         &self,
         user: UserId,
@@ -70,8 +71,8 @@ impl Service {
         }
     }
 
-    /// A node that has restarted without a leader has applied only its snapshot, and a follower can have acknowledged
-    /// entries that it has not applied. So the copy continues with the log.
+    /// A node that restarted without a leader has applied only its snapshot, and a follower may have acknowledged
+    /// entries that it has not applied. The rest of the log is therefore replayed onto the copy.
     async fn copy_of_own_log(&self, user: UserId) -> Result<Store, Refusal> {
         self.access().rights(user).and_then(|rights| rights.everything()).map_err(Refusal::Access)?;
         let copied =
@@ -88,8 +89,8 @@ impl Service {
         tracing::warn!(
             revision = store.stats().revision,
             %last,
-            "this node has no leader, so the backup has the entries of its own log, and may be stale: other members can \
-             have later writes"
+            "this node has no leader, so the backup was built from its own log and may be stale: other members may \
+             have newer writes"
         );
         Ok(store.with_activity(Arc::clone(&self.parts.shared.activity)))
     }

@@ -1,10 +1,11 @@
-//! The memory budget of a node: all memory that it holds for its clients.
+//! The memory budget: accounts for all memory that a node holds on behalf of clients.
 //!
-//! Each connection has an [`Account`]. An account can grow only while it holds less than the budget has free. So one
-//! connection gets at most half of the budget, and the connections that hold the most are the first to wait. If
-//! many connections fill the budget together, [`eviction`] closes those that do not release their memory.
+//! Each connection has an [`Account`], and each reservation is a [`Share`] of it. An account can grow only while it
+//! holds less than the budget has free, so one connection gets at most half of the budget, and the largest connections
+//! are the first to wait. If many connections fill the budget together, [`eviction`] closes those that do not release
+//! their memory.
 //!
-//! The counters have no common lock. So each thread can exceed a limit by one request or one answer.
+//! The counters share no lock, so each thread can overshoot a limit by one request or response.
 
 mod eviction;
 mod pressure;
@@ -44,11 +45,12 @@ pub(crate) enum Use {
     Running,
     /// The results that a running write may return.
     Results,
-    /// The pages that a call has collected for its answer. They leave memory for the next page.
+    /// The pages that a call has collected for its response. They leave memory for the next page.
     Pages,
-    /// An answer that the node is still encoding. Its holder must not wait for the client, because eviction ignores it.
+    /// A response that the node is still encoding. Its holder must not wait for the client, because eviction ignores
+    /// it.
     Encoding,
-    /// An answer that the client has not read.
+    /// A response that the client has not read.
     Unread,
     /// A stream, a watch or a waiting lock, which can stay open indefinitely.
     Open,
@@ -107,7 +109,7 @@ pub(crate) struct Budget {
     last_id: AtomicU64,
     /// Notified when an account does not get the memory that it asks for.
     shortage: Notify,
-    /// What the connections that have closed were lacking: for a call, and for [`Use::Open`].
+    /// The shortfalls left behind by closed connections: for calls, and for [`Use::Open`].
     closed_shortfalls: [Shortfall; 2],
     evictions: AtomicU64,
 }
@@ -126,7 +128,7 @@ pub(crate) struct Account {
     delayed_requests: AtomicUsize,
     /// The reads that were refused for lack of memory, and that the node is retrying.
     retried_reads: AtomicUsize,
-    /// Only one task of a connection polls often for memory, and the others wait here in their order.
+    /// Lets one task per connection poll frequently for memory, while the others queue.
     polling: Semaphore,
     may_be_evicted: Notify,
     stalled: Stalled,
@@ -179,7 +181,7 @@ impl Budget {
         self.request_bytes.saturating_add(BUDGET_RESERVE_BYTES)
     }
 
-    /// The limit for requests, and again for streams, so that neither can leave the answers without memory.
+    /// The cap on requests and, separately, on streams, so that neither can starve responses of memory.
     const fn max_per_use(&self) -> usize {
         self.total() / 5 * 3
     }
@@ -235,13 +237,13 @@ impl Account {
         self.admits_part(purpose, bytes, bytes, OnShortage::Wait)
     }
 
-    /// Whether the account may hold `bytes` more of something that then has `length` bytes.
+    /// Whether the account may grow a reservation by `bytes`, to a total of `length`.
     fn admits_part(&self, purpose: Use, bytes: usize, length: usize, on_shortage: OnShortage) -> bool {
         let (Budget { used, request_bytes, shortage, .. }, total) = (&*self.budget, self.budget.total());
         let held = bytes
             + self.held(match purpose {
                 Use::Open => &[Use::Open],
-                // Requests end only with their answers, so they must not keep these waiting.
+                // A request releases its memory only after its response, so it must not block responses.
                 Use::Results | Use::Encoding | Use::Unread => Use::RESPONSES,
                 Use::Arriving | Use::Anonymous | Use::Expected | Use::Running | Use::Pages => Use::CALLS,
             });
@@ -326,7 +328,7 @@ impl Account {
         .await
     }
 
-    /// Counts a complete answer until the last slice of it is dropped. Ignores short answers.
+    /// Counts a complete response until the last slice of it is dropped. Ignores short responses.
     pub(crate) fn unread(self: &Arc<Self>, answer: impl Into<Bytes>) -> Bytes {
         let answer = answer.into();
         match answer.len() {
@@ -335,7 +337,7 @@ impl Account {
         }
     }
 
-    /// Whether the answers of all clients hold at most a quarter of the budget, so that one can be longer than necessary.
+    /// Whether all responses together use at most a quarter of the budget, which leaves room for optional buffering.
     pub(crate) fn has_spare_memory(&self) -> bool {
         self.budget.used.sum(&[Use::Encoding, Use::Unread]) <= self.budget.available() / 4
     }
@@ -367,7 +369,7 @@ impl Account {
         self.poll_until(|| (!self.is_saturated()).then(|| self.charge(Use::Running, bytes))).await
     }
 
-    /// Whether so many requests of the connection run that the node reads no further ones.
+    /// Whether the connection has so many running requests that the node stops reading from it.
     pub(crate) fn is_saturated(&self) -> bool {
         self.held(&[Use::Running]) > self.budget.available() / 8
     }
@@ -387,7 +389,7 @@ impl Drop for Account {
 }
 
 impl Share {
-    /// Creates a share that counts nothing, for a request of a node.
+    /// Creates a share that is not charged to any account, for internal requests.
     pub(crate) const fn none() -> Self {
         Self { account: None, purpose: Use::Running, bytes: 0 }
     }

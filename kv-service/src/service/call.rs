@@ -1,4 +1,4 @@
-//! Executes a request and returns its answer as a future, for the etcd API and for the node's own requests.
+//! Executes a request and returns its response as a future, for the etcd API and for the node's own requests.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -10,7 +10,7 @@ use super::reply::{Answered, CallId, Reply, ReplySink};
 use super::request::Request;
 use super::{Client, Service, Trace};
 
-/// Receives the answer to a single request.
+/// Receives the response to a single request.
 struct Call {
     state: Mutex<State>,
     client: Arc<Client>,
@@ -51,8 +51,8 @@ impl ReplySink for Call {
 }
 
 impl Service {
-    /// Executes a request. The returned future waits for the answer until the time limit of the request.
-    /// If `client` has no memory for the answer to a read, the service refuses the read with [`Refusal::Busy`].
+    /// Executes a request. The returned future waits for the response until the deadline of the request. If `client`
+    /// has no memory for the response to a read, the service refuses the read with [`Refusal::Busy`].
     pub(crate) fn call(
         self: &Arc<Self>,
         request: Request,

@@ -1,4 +1,4 @@
-//! What the service knows about one connection.
+//! Per-connection state in the service: the memory account, work permits and load counters.
 
 use std::net::IpAddr;
 use std::sync::Arc;

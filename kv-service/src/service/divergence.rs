@@ -1,10 +1,10 @@
-//! Compares the data of this node with that of the other members, and acts on a difference.
+//! Detects divergence by comparing this node's state hash with the other members' hashes at the same log index.
 //!
-//! Invariant (only the odd one stops): a node refuses its clients only if a majority of the voters has the same hash
-//! after an entry, and its own differs. Each node decides that for itself, also a leader. Without such a majority, the
-//! nodes only report.
+//! Invariant (only the odd one stops): a node stops serving keys only if a majority of the voters agree on a hash and
+//! its own differs. Every node, including the leader, decides this for itself. Without such a majority, nodes only
+//! report the difference.
 //!
-//! The alarm `CORRUPT` of such a node is not in the log. Older programs would take it for a fault of all members.
+//! A diverged node's `CORRUPT` alarm is not replicated, because older releases would apply it to all members.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -31,18 +31,18 @@ pub(super) struct Divergence {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Findings {
-    /// The entry after which this node has other data than the majority.
+    /// The log index at which this node's data differs from the majority's.
     own: Option<u64>,
     /// Whether any two members have different data.
     has_difference: bool,
-    /// The other members that refuse their clients.
+    /// The other members that stopped serving keys because they diverged.
     refusing: Vec<NodeId>,
     /// The voters of the majority from which this node differs.
     majority: Vec<NodeId>,
 }
 
 impl Divergence {
-    /// Continues with the finding of the last run, so that a restart serves no wrong data.
+    /// Loads the persisted finding, so that a diverged node does not serve wrong data after a restart.
     pub(super) fn load(parts: &Parts) -> Self {
         let stored: Option<(ClusterId, u64)> = parts.files.load(SmallFile::Diverged);
         let own = stored
@@ -87,8 +87,8 @@ impl Service {
         let index = self.divergence.findings().own?;
         Some(format!(
             "this node and the majority have different data after entry {index}, so it serves no keys (alarm CORRUPT). \
-             It keeps its data, which can have writes that the others lack. To replace it, stop it, keep a copy of its \
-             directory, and then: {}",
+             Its data is kept, and may contain writes that the others lack. To replace the node, stop it, keep a copy \
+             of its data directory, and then: {}",
             self.parts.profile.words().replace
         ))
     }
@@ -136,9 +136,9 @@ impl Service {
                 findings.own = before.own.or(Some(index));
                 findings.majority = majority;
             }
-            // After a restart, the node passes the entries before the difference again.
+            // After a restart, the node replays entries from before the divergence, where the hashes still agree.
             Some(Verdict::Agrees { index }) if before.own.is_some_and(|since| index > since) => {
-                tracing::info!(index, "this node has the data of the majority again");
+                tracing::info!(index, "this node's data matches the majority again");
                 findings.own = None;
             }
             Some(Verdict::Agrees { .. }) | None => {}
@@ -154,7 +154,7 @@ impl Service {
         Some(())
     }
 
-    /// A leader answers the writes of all members, and sends its snapshots to them.
+    /// A diverged node must not lead, because the leader computes write results and sends snapshots for all members.
     async fn hand_over_while_diverged(&self) -> Infallible {
         let mut attempts = 0_usize;
         loop {
@@ -164,7 +164,7 @@ impl Service {
                 let successor = attempts.checked_rem(majority.len()).map(|at| majority[at]);
                 attempts += 1;
                 if let Err(error) = self.parts.node.transfer_leadership(successor).await {
-                    tracing::debug!(%error, "cannot hand over yet; retrying");
+                    tracing::debug!(%error, "cannot transfer leadership yet; retrying");
                 }
             }
             sleep(DIVERGENCE_BACKOFF).await;

@@ -1,7 +1,7 @@
-//! Shares expensive work between connections.
+//! Fair scheduling of expensive work between connections, with two levels of semaphores.
 //!
-//! A request first waits for a permit of its own connection, and then for one of the node. So each connection has
-//! only a few places in the queue of the node, however many requests it sends.
+//! A request acquires a permit from its connection first, and then from the node. Each connection therefore occupies
+//! only a few slots in the node's queue, however many requests it sends.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ pub(crate) enum Work {
     Read,
     /// A read of any number of keys, on its own thread.
     LongRead,
-    /// A transaction that changes nothing, and visits more keys than a write may visit. It can run until its time
-    /// limit, so it has its own queue.
+    /// A transaction that changes nothing, and visits more keys than a write may visit. It can run until its deadline,
+    /// so it has its own queue.
     VeryLongRead,
     /// A follower waits for a long read of the leader, where all forwarded requests share one connection's permits.
     ForwardedRead,
@@ -96,11 +96,18 @@ impl Permits {
 
     /// Waits for a permit of this node.
     pub(super) async fn acquire(&self, connection: &Self, work: Work, size: usize) -> Permit {
-        let _connection =
-            connection.of(work).acquire_many_owned(work.permits(size)).await.expect("it is never closed");
+        let _connection = connection
+            .of(work)
+            .acquire_many_owned(work.permits(size))
+            .await
+            .expect("the semaphore is never closed");
         Permit {
             _connection,
-            _node: self.of(work).acquire_many_owned(work.permits(size)).await.expect("it is never closed"),
+            _node: self
+                .of(work)
+                .acquire_many_owned(work.permits(size))
+                .await
+                .expect("the semaphore is never closed"),
         }
     }
 

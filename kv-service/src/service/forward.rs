@@ -4,9 +4,8 @@
 //! cannot redirect them to the leader. The follower sends their requests to the leader's peer port. It sends a
 //! write again only if the write certainly had no effect.
 //!
-//! Invariant (own writes): the follower delays its answer until it has applied the write locally,
-//! or until the request is about to time out. So the client normally sees its own write on this
-//! node, even with a serializable read.
+//! Invariant (own writes): the follower delays its response until it has applied the write locally, or until the
+//! request is about to time out. So the client normally sees its own write on this node, even with a serializable read.
 
 mod old_leader;
 
@@ -34,14 +33,14 @@ pub(super) enum Route {
     Answered(Answered),
     /// This node has become the leader.
     Here,
-    /// The leader has an old program.
+    /// The leader runs a release that supports only peer protocol 1.
     OldLeader,
 }
 
 /// Why writes at this node do not complete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteCheckError {
-    #[error("writes do not complete: this node or its leader applies none of its pending entries")]
+    #[error("writes do not complete: this node or its leader has stopped applying log entries")]
     Stalled,
     #[error("the node cannot forward writes to the leader: {0}")]
     Unreachable(Refusal),
@@ -53,7 +52,7 @@ impl Service {
         self.observed.borrow().role != RoleName::Leader
     }
 
-    /// Sends a request to the leader, and returns the leader's answer to the client.
+    /// Sends a request to the leader, and returns the leader's response to the client.
     pub(super) fn forward(self: &Arc<Self>, request: Request, mut reply: Reply) {
         reply.enter(Stage::Forward);
         let service = Arc::clone(self);
@@ -87,7 +86,7 @@ impl Service {
             let waits = has_entry(&request.body) && answered.result.is_ok();
             drop((head, request));
             reply.enter(Stage::Apply);
-            // If the node stops or does not catch up in time, the client gets the answer anyway, because the leader
+            // If the node stops or does not catch up in time, the client gets the response anyway, because the leader
             // has applied the write.
             let index = LogIndex(answered.index);
             if waits && let Ok(Ok(())) = timeout_at(deadline, service.parts.node.wait_applied(index)).await {
@@ -97,7 +96,7 @@ impl Service {
         });
     }
 
-    /// Checks that writes at this node can complete now. The path of writes differs from that of reads.
+    /// Checks that writes sent to this node can complete. A successful read does not prove that.
     pub(crate) async fn check_writes(&self, deadline: Instant) -> Result<(), WriteCheckError> {
         if self.is_stalled().await {
             return Err(WriteCheckError::Stalled);
@@ -108,7 +107,7 @@ impl Service {
         };
         match answered.result {
             Ok(_) if matches!(decode_head(&answered.data), Ok(true)) => Err(WriteCheckError::Stalled),
-            // An older leader does not know the request, and its refusal shows that it is in reach.
+            // An older leader rejects this request as unknown, which proves that it is reachable.
             Ok(_) | Err(Refusal::BadRequest(_)) => Ok(()),
             Err(refusal) => Err(WriteCheckError::Unreachable(refusal)),
         }
@@ -143,7 +142,7 @@ fn is_long_read(body: &Body) -> bool {
     }
 }
 
-/// The time limit of a request that must end at `deadline`. It is never 0, which means the default.
+/// The timeout of a request that must end at `deadline`. It is never 0, which means the default.
 pub(super) fn millis_until(deadline: Instant) -> u32 {
     u32::try_from(deadline.saturating_duration_since(Instant::now()).as_millis()).unwrap_or(u32::MAX).max(1)
 }

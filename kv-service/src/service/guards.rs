@@ -1,4 +1,5 @@
-//! Puts the findings of the node's guards into words, for the status and the log.
+//! Turns the results of the node's *guards* into messages for the status and the log. Guards are background checks for
+//! faults such as divergence, stalled writes, split brain and expiring certificates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -22,7 +23,7 @@ impl Service {
     /// What the guards have found, the most serious problem first.
     pub(super) fn guard_problems(&self) -> Vec<Problem> {
         let shortage = self.memory_shortage();
-        // A node that is too small stalls too, and its disks are not the cause.
+        // A node with too little memory also stalls, and its disks should not be blamed.
         let stall = if shortage.is_some() { None } else { self.stall() };
         let single = [
             (ProblemKind::Diverged, self.own_divergence()),
@@ -52,7 +53,7 @@ impl Service {
             for problem in self.guard_problems() {
                 let pause = match problem.kind {
                     _ if reminders.contains_key(&problem) => continue,
-                    // The task that finds one of these logs it.
+                    // These are logged by the tasks that detect them.
                     ProblemKind::Backup | ProblemKind::RecoveredLearner | ProblemKind::MemoryFull => continue,
                     ProblemKind::Credentials => {
                         tracing::warn!(problem = problem.kind.code(), "{}", printable(&problem.message));
@@ -78,9 +79,9 @@ impl Service {
     }
 
     fn locked_out_root(&self) -> Option<String> {
-        let text = "no client can log in as root at this node: no user with that role has a password, and no certificate \
-            names a user here. Start the node with TLS, --client-ca and --client-cert-users (etcd's --trusted-ca-file and \
-            --client-cert-auth), and use a certificate with the common name root";
+        let text = "no client can log in as root at this node: no user with that role has a password, and certificate \
+            authentication is off. Start the node with TLS, --client-ca and --client-cert-users (etcd's \
+            --trusted-ca-file and --client-cert-auth), and use a certificate with the common name root";
         let is_locked_out =
             !self.parts.config.has_certificate_users && self.access().needs_root_certificate();
         is_locked_out.then(|| text.to_owned())
@@ -90,7 +91,7 @@ impl Service {
         let condition = self.health().now();
         let suspect = match condition.network_fault {
             Some(_) => "the network between the voters",
-            None => "the disks of the voters, the network between them, and that a majority of them runs",
+            None => "the disks of the voters, the network between them, and that a quorum is running",
         };
         condition.stalled_at.map(|_| {
             format!(
@@ -114,14 +115,14 @@ impl Service {
         let own =
             self.cluster_id().filter(|own| *own != cluster_id && at.elapsed() < FOREIGN_CALLER_TIMEOUT)?;
         Some(format!(
-            "this node serves cluster {own}, but {caller} of cluster {cluster_id} expects its member {expected} at this \
-             address. If this node was that member and has lost its data directory, its clients now use a second cluster: \
-             stop it, and {}. Otherwise, stop the other cluster, or correct its members",
+            "this node serves cluster {own}, but {caller} of cluster {cluster_id} expects its member {expected} at \
+             this address. If this node was that member and has lost its data directory, its clients now use a second \
+             cluster: stop it, and {}. Otherwise, stop the other cluster, or correct its member list",
             self.parts.profile.words().replace
         ))
     }
 
-    /// The copies of members that still run.
+    /// Describes the processes that are still running from a copy of a member's data directory.
     fn refused_copies(&self) -> Vec<String> {
         let mut copies = self.parts.forwarder.calls.peers().refused_copies();
         copies.retain(|copy| copy.at.elapsed() < REFUSED_COPY_TIMEOUT);
@@ -130,10 +131,11 @@ impl Service {
             let known = members.as_ref().and_then(|members| members.member(member));
             let name = known.map_or_else(|| member.to_string(), |known| known.name.clone());
             format!(
-                "the node at {address} is refused, because it has called with a copy of the data directory of member {name} at \
-                 {original}: stop the copy, and this report ends a minute later. To move the member there, shut down \
-                 both cleanly, and replace the copy with the member's data directory. If the copy is up to date, stop the old \
-                 process instead, and run {} with that address. Without a leader, stop this node, remove {}, and start it again",
+                "the node at {address} is refused, because it connected with a copy of the data directory of member \
+                 {name} at {original}: stop the copy, and this warning clears a minute later. To move the member \
+                 there, shut down both cleanly, and replace the copy with the member's data directory. If the copy is \
+                 up to date, stop the old process instead, and run {} with that address. Without a leader, stop this \
+                 node, remove {}, and start it again",
                 self.parts.profile.words().update,
                 self.parts.files.path(SmallFile::Addresses).display()
             )

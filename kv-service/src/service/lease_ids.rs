@@ -1,8 +1,8 @@
-//! Chooses the ids of leases.
+//! Generates lease IDs.
 //!
-//! A client can outlive its cluster, and must not find a stranger's lease under its old id. The store would choose
-//! the index of the entry, which repeats after a restore or an empty start. So the leader writes an id into the command.
-//! Each process counts up from a random number.
+//! By default, the store uses the log index as the ID, but indexes repeat after a restore or a fresh start. A client
+//! that outlived its cluster could then find someone else's lease under its old ID. The leader therefore writes an ID
+//! into the command, counting up from a random number in each process.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,4 +1,4 @@
-//! Answers requests about leases, on the leader.
+//! Serves lease lookups and listings on the leader, which tracks the remaining TTLs.
 
 use std::sync::Arc;
 
@@ -123,7 +123,7 @@ impl Service {
             Ok(result) => result,
             Err(read) => {
                 let permit = self.permit_for_read(reply, Work::LongRead, deadline).await?;
-                // The copy follows the wait, so that waiting requests keep no old state in memory.
+                // Copy after the wait, so that queued requests do not pin old state in memory.
                 let store = self.copy().await?;
                 let result = tokio::task::spawn_blocking(move || (read(&store), permit));
                 result.await.map_err(|_stopping| Refusal::Busy)?.0

@@ -1,7 +1,7 @@
-//! Logs clients in, checks whether a user may send a request, and changes the users and roles.
+//! Authentication and RBAC: logs clients in, authorizes requests, and changes users and roles.
 //!
-//! The service refuses a request early if its client has not logged in. The store checks the
-//! permissions for keys, because only the store knows the users and roles at each log entry.
+//! The service rejects unauthenticated requests early. Key permissions are checked by the store, because only the store
+//! knows the users and roles at each log entry.
 
 mod password;
 mod queue;
@@ -85,7 +85,7 @@ impl Service {
         self.parts.shared.access.get()
     }
 
-    /// Whether this node has applied enough entries since its start to know if access control is enabled.
+    /// Whether this node has applied enough entries since its start to know if authentication is enabled.
     pub(crate) fn knows_access(&self) -> bool {
         self.logins.is_up_to_date.load(Ordering::Relaxed)
             || (self.access().is_enabled() && !self.state_is_lost())
@@ -105,8 +105,8 @@ impl Service {
         Ok(self.access())
     }
 
-    /// Takes a snapshot after the users and roles have changed. A restarted node has the state of its snapshot until
-    /// it has a leader, and an older program takes its rules from there. Returns when the node has stopped.
+    /// Takes a snapshot whenever users or roles change. Until it has a leader, a restarted node has only its snapshot's
+    /// state, and older releases enforce the permissions found there. Returns when the node stops.
     pub(crate) async fn run_access_saving(&self) {
         let (node, mut was_enabled) = (&self.parts.node, self.access().is_enabled());
         let mut poller = Poller::new(node);
@@ -127,22 +127,22 @@ impl Service {
         }
     }
 
-    /// Gives a restored cluster the secret for its tokens, if this node leads.
+    /// Gives a restored cluster its token-signing secret, if this node leads.
     async fn propose_secret(&self) {
         let (Ok(term), clock) = (self.own_term(), &self.parts.shared.clock) else { return };
-        // With the anchor, the node has applied the secret of any earlier leader.
+        // Once the clock is anchored in this term, the node has applied any secret that an earlier leader set.
         if clock.is_anchored(term) && self.access().awaits_secret() {
             let command = Command::ChangeAccess {
                 secret: Box::new(rand::random()),
                 change: Box::new(AccessChange::Enable),
             };
             if let Err(error) = clock.propose(&self.parts.node, term, &command).await {
-                tracing::debug!(%error, "cannot set the secret for tokens yet; retrying");
+                tracing::debug!(%error, "cannot set the token-signing secret yet; retrying");
             }
         }
     }
 
-    /// Waits until a restored cluster has the secret for its tokens.
+    /// Waits until a restored cluster has its token-signing secret.
     async fn wait_for_secret(&self) -> Result<(), Refusal> {
         let began = Instant::now();
         while self.access().awaits_secret() {
@@ -177,8 +177,8 @@ impl Service {
         Ok(())
     }
 
-    /// Returns the user with these credentials. If access control is disabled, a client with wrong
-    /// credentials gets [`UserId::NONE`] instead of an error. `source` is the client's address.
+    /// Returns the user with these credentials. If authentication is disabled, a client with wrong credentials gets
+    /// [`UserId::NONE`] instead of an error. `source` is the client's address.
     ///
     /// # Errors
     /// The credentials are wrong, or this node could not check whether a recent change has made them valid.
@@ -308,7 +308,7 @@ impl Service {
         });
     }
 
-    /// Converts the outcome of a command to an answer, or to a refusal if it is an error of access control.
+    /// Converts the outcome of a command to a response, or to a refusal if it is an RBAC error.
     pub(super) const fn access_refusal(outcome: Outcome) -> Result<Answer, Refusal> {
         match outcome {
             Outcome::Access(error) => Err(Refusal::Access(error)),
@@ -318,11 +318,11 @@ impl Service {
 }
 
 impl Logins {
-    /// Returns whether a password is right.
+    /// Verifies a password.
     ///
-    /// Guesses with many unknown names can fill the queue from the address of a real user. So an existing user also
-    /// gets an early check, which counts only if the password is right. A refusal always comes from the main
-    /// queue. So it takes the same time, whether or not the user exists.
+    /// An attacker at a real user's address can fill the queue with unknown names, so existing users are also checked
+    /// in a second queue, whose result is used only on success. Failures always come from the main queue, and so take
+    /// the same time whether or not the user exists.
     async fn check(
         &self,
         client: Client,

@@ -1,4 +1,4 @@
-//! Requests to change the members or the leader.
+//! Serves membership changes and leadership transfers.
 
 mod edits;
 
@@ -89,16 +89,16 @@ impl Service {
         }
         let changes: Result<Vec<_>, _> = changes.into_iter().map(core_change).collect();
         let changes = changes.map_err(Refusal::MembersUnchanged)?;
-        tracing::info!(?changes, force, "a client requests a change of the members");
+        tracing::info!(?changes, force, "membership change requested");
         let silence = (!force).then_some(self.parts.election_timeout);
         let plan = |members: &_| {
             let changes = changes.iter().map(|change| without_raise(members, change.clone()));
             Ok::<_, Infallible>((changes.collect(), BTreeMap::new()))
         };
-        // The client repeats an early change itself. A wait here would make the outcome unknown at its deadline.
+        // If the leader is not ready, the client retries. Waiting here could time out with an unknown outcome.
         let changed = reconfiguration::change_members(&self.parts.node, silence, Instant::now(), plan).await;
         let id = changed.map_err(|error| self.change_refusal(error))?;
-        tracing::info!(entry = %id, "the members have changed");
+        tracing::info!(entry = %id, "membership changed");
         Ok(id)
     }
 

@@ -1,4 +1,5 @@
-//! Lets the leader follow the memory of all voters.
+//! Cluster-wide memory control. The leader polls the members' memory reports, caps the store at what a quorum can hold,
+//! and transfers leadership if it runs short of memory itself.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,14 +12,14 @@ use super::peers::{PeerRequest, decode_answer};
 use crate::memory::Reports;
 use crate::node::poller::Poller;
 
-/// The shortest and the longest time between two requests for the reports.
+/// The bounds of the polling interval.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// No store grows faster.
+/// An upper bound on the store's growth rate.
 const MAX_BYTES_PER_MICROSECOND: u64 = 500;
 
-/// The pause between two attempts to hand over.
+/// The delay before retrying a leadership transfer.
 const HAND_OVER_BACKOFF: Duration = Duration::from_secs(5);
 
 impl Service {
@@ -58,7 +59,7 @@ impl Service {
                 if let Some(successor) = reports.successor(&members, memory.report(id)).filter(|_| is_due) {
                     tracing::warn!(to = %successor, "transferring leadership, because this node is short of memory");
                     if let Err(error) = self.parts.node.transfer_leadership(Some(successor)).await {
-                        tracing::debug!(%error, "cannot hand over yet; retrying");
+                        tracing::debug!(%error, "cannot transfer leadership yet; retrying");
                         hand_over_from = Instant::now() + HAND_OVER_BACKOFF;
                     }
                 }

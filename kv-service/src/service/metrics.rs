@@ -1,4 +1,4 @@
-//! Measures the requests of clients, and creates the page `/metrics` for Prometheus.
+//! Measures the requests of clients, and creates the `/metrics` page for Prometheus.
 //!
 //! The measurements of the log, the network and the consensus module come from `raft-log`,
 //! `raft-net` and `raft-core`. If etcd has an equivalent metric, the page repeats the value under
@@ -80,7 +80,7 @@ const REASONS: [&str; 9] = [
 /// What the service has measured since the node started.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
-    /// The time from the request to its answer, for each kind.
+    /// The time from the request to its response, for each kind.
     durations: [Histogram; Kind::ALL.len()],
     refused: [Counter; REASONS.len()],
     /// The writes that have failed for lack of a leader or of a majority.
@@ -115,7 +115,7 @@ impl Requests {
 }
 
 impl Service {
-    /// Counts an answer of `/health`.
+    /// Counts a response of `/health`.
     pub(crate) fn count_probe(&self, passes: bool) {
         (if passes { &self.requests.passed_probes } else { &self.requests.failed_probes }).add(1);
     }

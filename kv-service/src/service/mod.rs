@@ -4,10 +4,9 @@
 //!  protocol: decode ─► Service ─► node          (a write, or a read of the store)
 //!            encode ◄─ Reply ◄─────┘
 //! ```
-//! The service does not depend on a protocol. Each protocol (native or etcd) checks and decodes its requests,
-//! and its [`ReplySink`] encodes the answers. The node's task, which runs Raft and applies entries, calls the
-//! outlet directly with each result. So a write or a short read needs no task of its own. The methods
-//! of the service run on any thread.
+//! The service does not depend on a protocol. Each protocol (native or etcd) checks and decodes its requests, and its
+//! [`ReplySink`] encodes the responses. The node's task, which runs Raft and applies entries, calls the outlet directly
+//! with each result. So a write or a short read needs no task of its own. The methods of the service run on any thread.
 
 mod admission;
 mod alarms;
@@ -141,7 +140,7 @@ pub(crate) struct Parts {
     pub(crate) forwarder: Forwarder,
     /// The seed of random waiting times.
     pub(crate) seed: u64,
-    /// Connects to the client ports of nodes with an old program.
+    /// Connects to the client ports of nodes that run an old release.
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) log: Arc<LogStats>,
     pub(crate) traffic: Arc<Statistics>,
@@ -183,8 +182,8 @@ pub(crate) struct Shared {
     pub(crate) workers: Workers,
 }
 
-/// The newest revision and log index that this node has reported in an answer. The node repeats these values
-/// in answers to requests that do not access the store.
+/// The newest revision and log index that this node has reported in a response. The node repeats these values in
+/// responses to requests that do not access the store.
 #[derive(Debug, Default)]
 struct Seen {
     revision: AtomicU64,
@@ -295,16 +294,16 @@ impl Service {
         self.observed.borrow().cluster_id
     }
 
-    /// Returns the time limit of a request whose client waits for `millis` milliseconds. If `millis` is 0,
-    /// returns the default time limit.
+    /// Returns the timeout of a request whose client waits for `millis` milliseconds. If `millis` is 0, returns the
+    /// default timeout.
     pub(crate) fn time_limit(&self, millis: u32) -> Duration {
         let usual = self.parts.config.request_timeout;
         let wait = if millis == 0 { usual } else { Duration::from_millis(millis.into()) };
         wait.min(usual.max(MAX_REQUEST_TIMEOUT))
     }
 
-    /// Executes one request. The returned future completes when the node has accepted the request.
-    /// The service sends the answer through `reply`.
+    /// Executes one request. The returned future completes when the node has accepted the request. The service sends
+    /// the response through `reply`.
     pub(crate) fn perform(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let reply = reply.for_request(&self.requests, &request);
         self.admit_request(request, reply)
@@ -472,12 +471,12 @@ impl Service {
         }
     }
 
-    /// Creates the answer to a refused request.
+    /// Creates the response to a refused request.
     pub(crate) fn refused(&self, refusal: Refusal) -> Answered {
         self.answered(Err(refusal), Bytes::new())
     }
 
-    /// Creates the answer to a request that neither reads nor changes the store.
+    /// Creates the response to a request that neither reads nor changes the store.
     fn answered(&self, result: Result<Answer, Refusal>, data: Bytes) -> Answered {
         Answered {
             revision: self.seen.revision.load(Ordering::Relaxed),

@@ -1,7 +1,8 @@
-//! The requests of other nodes: forwarded requests of their clients, and requests for the status.
+//! RPCs between nodes: forwarded client requests, status queries and membership edits.
 //!
-//! These requests arrive at the peer port, so the limit of connections does not apply. The node trusts the user that
-//! a member names, as it trusts the member's entries.
+//! Each message has an encoded *head* and a *tail* of raw bytes. Requests arrive on the peer port, so the client
+//! connection limit does not apply. The node trusts the user ID that a member sends, just as it trusts that member's
+//! log entries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,10 +30,10 @@ use crate::node::bootstrap::GREETING_TIMEOUT;
 use crate::node::calls::{CallError, Handler, Message, Origin, Responder, Verdict, call_once};
 use crate::tasks::workers::spawn;
 
-// The claiming node must still wait when the answer arrives.
+// The claiming node must still wait when the response arrives.
 const _: () = assert!(CLAIM_TIMEOUT.as_nanos() < GREETING_TIMEOUT.as_nanos());
 
-/// The head of a request. The order of the variants is part of the protocol. The head of each answer is a
+/// The head of a request. The order of the variants is part of the protocol. The head of each response is a
 /// [`protocol::Reply`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum PeerRequest {
@@ -40,23 +41,24 @@ pub(super) enum PeerRequest {
     Status,
     /// The request of a client. The tail is its command.
     Forward { deadline_ms: u32, user: UserId, wants_whole_results: bool, body: Body },
-    /// Renews leases. The tail of the answer is a list of [`Renewed`](super::Renewed).
+    /// Renews leases. The tail of the response is a list of [`Renewed`](super::Renewed).
     Renew { deadline_ms: u32, user: UserId, leases: Vec<u64> },
     /// A node without a cluster asks for its reserved id. It encodes this variant with `CLAIM_TAG`.
     Claim(Applicant),
-    /// Changes a member. The tail of the answer is an [`Edited`](crate::membership::roster::Edited).
+    /// Changes a member. The tail of the response is an [`Edited`](crate::membership::roster::Edited).
     Edit { deadline_ms: u32, user: UserId, edit: Edit },
-    /// Measures a round trip. Each program answers it with a refusal.
+    /// Measures the round-trip time. Every release responds with a refusal.
     Ping,
-    /// Requests the counts for `kvctl top`, which are the tail of the answer. Release 0.1.2 refuses it as undecodable.
+    /// Requests the counts for `kvctl top`, which are the tail of the response. Release 0.1.2 refuses it as
+    /// undecodable.
     Counts,
-    /// The tail of the answer tells whether the node is stalled. Release 0.1.3 refuses this and the later variants.
+    /// The tail of the response tells whether the node is stalled. Release 0.1.3 refuses this and the later variants.
     Progress,
     /// Makes the node compare its data with that of the other members now.
     Compare,
-    /// An operator has named the recorded address of this member again, which changes no configuration.
+    /// An operator confirmed this member's recorded address, which does not change the configuration.
     AdmitRecorded(NodeId),
-    /// The tail of the answer is a [`Report`](crate::memory::Report).
+    /// The tail of the response is a [`Report`](crate::memory::Report).
     Memory,
 }
 
@@ -66,7 +68,7 @@ impl PeerRequest {
     }
 }
 
-/// Decodes the answer of another node.
+/// Decodes the response of another node.
 pub(super) fn decode_answer(Message { head, tail }: Message) -> Option<Answered> {
     let protocol::Reply { revision, term, index, result, .. } = decode_head(&head).ok()?;
     Some(Answered { revision, term, index, result, data: tail })
@@ -81,12 +83,12 @@ pub(crate) async fn ask_status(stream: PeerStream) -> Option<StatusMessage> {
     decode_status(call_once(stream, &PeerRequest::Status.encode(Bytes::new()), PEER_STATUS_TIMEOUT).await?)
 }
 
-/// Sends the answer to one request of another node.
+/// Sends the response to one request of another node.
 struct Peer {
     client: Arc<super::Client>,
     responder: Responder,
     deadline: Instant,
-    /// Whether a successful answer names the entry of the request.
+    /// Whether a successful response names the entry of the request.
     has_entry: bool,
 }
 
@@ -117,7 +119,7 @@ impl ReplySink for Peer {
         self.responder.send(verdict, Message { head: head.into(), tail });
     }
 
-    /// Does nothing, because the calling node answers its client at the time limit.
+    /// Does nothing, because the calling node answers its client at the deadline.
     fn set_timeout_refusal(&self, _: CallId, _: Refusal) {}
 }
 
@@ -237,7 +239,7 @@ impl Service {
         }
     }
 
-    /// Creates an answer whose tail is all that the other node reads.
+    /// Creates a response that carries `tail`. The receiver ignores the `Answer` variant.
     pub(super) fn answer_with(&self, tail: &impl Serialize) -> Answered {
         self.answered(Ok(Answer::MembersChanged), encode_head(tail).into())
     }
@@ -246,7 +248,7 @@ impl Service {
         self.parts.forwarder.allowing_for_distance(PEER_STATUS_TIMEOUT)
     }
 
-    /// Sends a request to all other members. Returns the answers that arrive in time.
+    /// Sends a request to all other members. Returns the responses that arrive in time.
     pub(super) async fn call_members(&self, request: &PeerRequest) -> Vec<Message> {
         let seen = self.observed.borrow().clone();
         let members = seen.configuration.iter().flat_map(|members| members.members());
@@ -265,8 +267,9 @@ impl Service {
         self.call_members(&PeerRequest::Status).await.into_iter().filter_map(decode_status).collect()
     }
 
-    /// Makes the running members admit one of them at its recorded address, even if a copy was caught there. An absent
-    /// member needs no message, because the admitted node then states its succession in each handshake.
+    /// Tells the running members to accept `member` at its recorded address, even if a clone was detected there.
+    /// Members that are down need no message: the accepted node announces in each handshake that it replaced the
+    /// original.
     pub(crate) async fn admit_recorded_address(&self, member: NodeId) {
         self.parts.forwarder.calls.peers().admit_recorded_address(member);
         self.call_members(&PeerRequest::AdmitRecorded(member)).await;
@@ -295,7 +298,7 @@ impl Service {
         self.ask_old_peer(&greeting.hello.body.client_address, None).await
     }
 
-    /// Requests the status at the client port of a program that has only peer protocol 1.
+    /// Requests the status on the client port, for releases that support only peer protocol 1.
     async fn ask_old_peer(
         &self,
         address: &str,

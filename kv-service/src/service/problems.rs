@@ -6,7 +6,7 @@ use super::Service;
 use crate::node::health::{Problem, ProblemKind};
 use crate::node::remedies::{AWAIT_SNAPSHOT, RemedyTexts};
 
-/// Released programs start the note of a node that never votes again with these words.
+/// Released binaries use this prefix for the status note of a node that can never vote again.
 pub(super) const LOST_LOG_END: &str = "the end of its log is lost";
 
 impl Service {
@@ -60,11 +60,11 @@ fn storage_problem(raft: &raft_core::Status, words: &RemedyTexts) -> Option<Prob
         return corrupt(format!("{LOST_LOG_END}, so the node never votes again: {}", words.replace));
     }
     if raft.has_lost_snapshot() {
-        return corrupt(format!("its snapshot is damaged or missing: {AWAIT_SNAPSHOT}"));
+        return corrupt(format!("its snapshot is corrupt or missing: {AWAIT_SNAPSHOT}"));
     }
     if let Some(index) = raft.first_hole {
         return corrupt(format!(
-            "entry {index} of its log is damaged or missing: the node cannot lead until another member has sent it again"
+            "entry {index} of its log is corrupt or missing: the node cannot lead until another member resends the entry"
         ));
     }
     let stuck = "its disk is full, or has not responded for an election timeout: the node cannot lead until the disk \

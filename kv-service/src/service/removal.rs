@@ -1,10 +1,10 @@
 //! Checks whether this node is a member of its cluster, and reports the result to the operator.
 //!
-//! A node can detect its removal in two ways. If the node was running during the removal, its
-//! newest configuration does not list it, and no leader contacts it. If the node was down during
-//! the removal, its newest configuration still lists it. Such a node requests the status of the
-//! other members, and learns of its removal when one of them reports a member list without it. The
-//! vote requests of a removed node get no answers, and disturb no other node. `[Ongaro §9.6]`
+//! A node can detect its removal in two ways. If the node was running during the removal, its newest configuration does
+//! not list it, and no leader contacts it. If the node was down during the removal, its newest configuration still
+//! lists it. Such a node requests the status of the other members, and learns of its removal when one of them reports a
+//! member list without it. The vote requests of a removed node get no responses, and disturb no other node. `[Ongaro
+//! §9.6]`
 //!
 //! The result of this check can change, because a removed node can be added again. A message from a
 //! leader is not sufficient proof, because a new leader also contacts removed members until it
@@ -36,12 +36,12 @@ enum Removal {
     )]
     Unlisted,
     #[error(
-        "this node is no longer a member of its cluster: {by} reports so, and no leader contacts this node"
+        "this node is no longer a member of its cluster: {by} reports its removal, and no leader contacts this node"
     )]
     Reported { by: String },
 }
 
-/// The answer of another node to the question whether this node is a member.
+/// The response of another node to the question whether this node is a member.
 enum Verdict {
     Member,
     Removal(Removal),

@@ -47,7 +47,7 @@ pub(crate) struct Renewals {
 }
 
 impl Service {
-    /// Renews at most `MAX_RENEWALS_PER_BATCH` leases, on any node. Continues after a change of the leader.
+    /// Renews at most `MAX_RENEWALS_PER_BATCH` leases, on any node. Continues after a leader change.
     ///
     /// # Errors
     /// No leader has answered before `deadline`.
@@ -139,7 +139,7 @@ impl Service {
         }
         let renewed = results.iter().filter(|result| matches!(result, Renewed::Done { .. }));
         self.parts.shared.activity.renewed_leases.add(renewed.count() as u64);
-        // The answers for all leases have waited for the slowest one, and their client could not renew them meanwhile.
+        // The whole batch waited for its slowest lease, and the client could not renew the others meanwhile.
         if attempts > 1
             && let Ok(term) = self.own_term()
         {

@@ -1,4 +1,4 @@
-//! Defines the answers of the service, and how a protocol sends them to its clients.
+//! The service's responses, and the [`ReplySink`] trait through which each protocol delivers them.
 
 use std::sync::Arc;
 
@@ -16,23 +16,23 @@ use crate::limits::TASK_COST_BYTES;
 use crate::memory::Growth;
 use crate::service::metrics::{Kind, Requests};
 
-/// The answer to a request.
+/// The response to a request.
 #[derive(Clone, Debug)]
 pub(crate) struct Answered {
     /// The revision of the store after the write, or at the time of the read.
     pub(crate) revision: u64,
-    /// The term of the entry at `index`, or the node's current term if the answer refers to no entry.
+    /// The term of the entry at `index`, or the node's current term if the response refers to no entry.
     pub(crate) term: u64,
     /// For a write, the index of its entry. Otherwise, the last applied index that the service has seen.
     pub(crate) index: u64,
     pub(crate) result: Result<Answer, Refusal>,
-    /// The data that belongs to the answer, for example the value of a key.
+    /// The data that belongs to the response, for example the value of a key.
     pub(crate) data: Bytes,
 }
 
 impl Answered {
-    /// Whether a request had no effect, and can succeed at this node a little later. Clients of etcd do not repeat a
-    /// write, because no error tells them that it had no effect. A repeated write waits for the next leader.
+    /// Whether the request had no effect and the node should retry it. etcd clients do not retry writes, because no
+    /// error tells them that a write had no effect. A retried write waits for the next leader.
     pub(crate) const fn must_retry(&self, is_change: bool) -> bool {
         match self.result {
             Err(Refusal::NoLeader) => is_change,
@@ -50,23 +50,22 @@ impl Answered {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CallId(pub(crate) u64);
 
-/// Sends answers to a client. Each protocol has its own implementation.
+/// Sends responses to a client. Each protocol has its own implementation.
 pub(crate) trait ReplySink: Send + Sync + 'static {
     /// The connection of the requests.
     fn client(&self) -> &Client;
 
-    /// Whether the client still waits for the answer.
+    /// Whether the client still waits for the response.
     fn is_awaited(&self, call: CallId) -> bool;
 
-    /// Answers a request. Does nothing if the request is already answered, or if its time limit has
-    /// passed.
+    /// Answers a request. Does nothing if the request is already answered, or if its deadline has passed.
     fn answer(&self, call: CallId, answered: Answered);
 
     /// Sets the refusal that the client receives if the request times out.
     fn set_timeout_refusal(&self, call: CallId, refusal: Refusal);
 }
 
-/// Answers one request. The client gets only the first answer.
+/// Answers one request. The client gets only the first response.
 pub(crate) struct Reply {
     sink: Arc<dyn ReplySink>,
     call: CallId,
@@ -112,7 +111,7 @@ impl Reply {
         self.trace.iter().for_each(Trace::discard);
     }
 
-    /// Measures the time until the answer to `request`.
+    /// Measures the time until the response to `request`.
     pub(super) fn for_request(self, requests: &Arc<Requests>, request: &Request) -> Self {
         let measured = Some((Arc::clone(requests), Kind::of(&request.body), request.context.began));
         let _watching = if matches!(request.body, Body::Watch(_)) { self.client().watching() } else { None };
@@ -150,7 +149,8 @@ impl Reply {
         self.sink.is_awaited(self.call)
     }
 
-    /// Whether the client has memory for an answer with `bytes` bytes of data. The share of a request covers short data.
+    /// Whether the client has memory for a response with `bytes` bytes of data. The share of a request covers short
+    /// data.
     pub(super) fn has_memory(&self, bytes: usize) -> bool {
         bytes <= KEPT_RESULT_BYTES || self.client().memory.admits(Use::Unread, bytes)
     }

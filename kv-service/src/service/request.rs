@@ -1,4 +1,6 @@
-//! Checks the requests of clients.
+//! Validates client requests, and classifies them by their effect on the store and their cost.
+//!
+//! A *wide* transaction is one that is encoded with the higher limits that the etcd API needs.
 
 use bytes::Bytes;
 use kv_client::command::{
@@ -21,17 +23,17 @@ pub(crate) struct Request {
     pub(super) costs: Costs,
     /// The lowest cluster version that supports the request.
     pub(super) needed_version: u32,
-    /// The time to live, if the request grants a lease and leaves its id to the cluster.
+    /// The TTL, if the request grants a lease and leaves its id to the cluster.
     pub(super) unnamed_lease_ms: Option<u64>,
     pub(super) touched: Option<RequestKeys>,
     pub(super) context: RequestContext,
 }
 
-/// The conditions under which a request runs (not Raft terms): time limit, client and reserved memory.
+/// A request's deadline, caller and reserved memory.
 pub(crate) struct RequestContext {
     /// When the node began to work on the request. The metrics measure from this time.
     pub(crate) began: Instant,
-    /// The time at which the client stops waiting for the answer.
+    /// The time at which the client stops waiting for the response.
     pub(crate) deadline: Instant,
     pub(crate) caller: Caller,
     /// The memory reserved for the request. The node releases this memory when it no longer needs
@@ -122,8 +124,8 @@ impl Request {
         Ok(Self { body, command, effect, costs, needed_version, unnamed_lease_ms, touched, context })
     }
 
-    /// Lets a wide transaction of a native client copy as much as one of an etcd client. The limit of the results
-    /// rises too, beyond a native reply, so the transaction must return no values.
+    /// Gives a native client's wide transaction the etcd API's limit on copied bytes. This also raises the result limit
+    /// beyond what a native reply can hold, so it applies only to transactions that return no values.
     pub(crate) fn allow_long_copies(&mut self) {
         self.context.caller.wants_whole_results |=
             self.effect == Effect::Copies && !self.costs.returns_values && Command::is_wide(&self.command);
@@ -162,7 +164,7 @@ impl Request {
     }
 }
 
-/// The time at which a wait must end, so that its answer reaches the client before `deadline`.
+/// The time at which a wait must end, so that its response reaches the client before `deadline`.
 pub(super) fn margin_before(deadline: Instant) -> Instant {
     deadline - MAX_FORWARD_MARGIN_TIME.min(deadline.saturating_duration_since(Instant::now()) / 10)
 }

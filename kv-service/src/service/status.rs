@@ -1,4 +1,4 @@
-//! Creates the status of the node for clients.
+//! Builds the node's status report for clients, other members, `/metrics` and `/ui`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,7 +29,7 @@ use crate::service::metrics::{Page, Usage};
 use crate::store::{Checkpoint, Store};
 use crate::tasks::retention::{live_bytes, used_bytes};
 
-/// The status as it is sent. The released type has no fields for what only other nodes need, and ignores them.
+/// The wire format of the status: the public report, plus fields for other nodes that the public type ignores.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StatusMessage {
     #[serde(flatten)]
@@ -43,7 +43,7 @@ pub(crate) struct Fitness {
     /// The term of the last entry.
     pub(crate) last_term: u64,
     pub(crate) can_vote: bool,
-    /// Whether the node could be the survivor of a recovery.
+    /// Whether disaster recovery could rebuild the cluster from this node.
     pub(crate) is_usable: bool,
     pub(crate) has_diverged: bool,
 }
@@ -66,11 +66,11 @@ pub(super) fn parse_id(text: &str) -> Option<NodeId> {
 }
 
 impl Service {
-    /// Returns the answer to a request for the node's status.
+    /// Returns the response to a request for the node's status.
     pub(super) async fn answer_status(&self) -> Answered {
         match self.status_message().await {
             Some(message) => {
-                let json = serde_json::to_vec(&message).expect("texts and numbers are always JSON");
+                let json = serde_json::to_vec(&message).expect("strings and numbers always serialize");
                 self.answered(Ok(Answer::Status), Bytes::from(json))
             }
             None => self.refused(Refusal::NotApplied(Reason::Stopping)),
@@ -149,7 +149,7 @@ impl Service {
         Some(statuses)
     }
 
-    /// Returns the status of all members as JSON for the page `/ui`.
+    /// Returns the status of all members as JSON for the `/ui` page.
     pub(crate) async fn cluster(self: &Arc<Self>) -> Option<Value> {
         let statuses = self.reports().await?;
         let id = self.parts.local.node_id.to_string();

@@ -1,4 +1,4 @@
-//! Finds what fills the store and which clients cause the load, for `kvctl top` and the page `/ui`.
+//! Finds what fills the store and which clients cause the load, for `kvctl top` and the `/ui` page.
 //!
 //! ```text
 //!  connection ─► meter ─► sketch ─► counts of a node ─┐

@@ -1,15 +1,15 @@
-//! Reports to the cluster which version this member allows.
+//! Rolling upgrades: reports the highest cluster version that this member allows.
 //!
-//! The configuration contains the cluster version, and a version for each member. The entry that raises the lowest
-//! version of the members also raises the cluster version. The cluster version never decreases, and the cluster
-//! refuses members with older programs.
+//! The configuration stores the cluster version and a version for each member. The entry that raises the lowest member
+//! version also raises the cluster version. The cluster version never decreases, and members with older binaries are
+//! rejected.
 //!
-//! A member reports the newest version of its program, so the last restart of a rolling upgrade raises the cluster
-//! version. With `--upgrade-trial`, it reports the current cluster version instead. `kvctl upgrade finish` then raises
-//! the versions of all members in one entry, after which the setting holds the new version.
+//! A member normally reports the newest version that its binary supports, so the last restart of a rolling upgrade
+//! raises the cluster version. With `--upgrade-trial`, it reports the current cluster version instead. `kvctl upgrade
+//! finish` then raises all member versions in one entry, after which the flag pins the new version.
 //!
-//! Invariant (raised on request): only [`MemberChange::Upgrade`] raises the version of a member above the cluster
-//! version. Otherwise adding a member, or publishing its URLs, could end a trial.
+//! Invariant (raised on request): only [`MemberChange::Upgrade`] raises a member's version above the cluster version.
+//! Otherwise adding a member, or publishing its URLs, could end a trial.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ pub(crate) async fn run(service: Arc<Service>) {
     let stored = observed.borrow().configuration.as_ref().map(|members| members.cluster_version());
     if let Some(version) = stored.filter(|version| is_on_trial && *version < CLUSTER_VERSION) {
         tracing::warn!(
-            "--upgrade-trial holds cluster version {version}: kvctl upgrade finish ends the trial"
+            "--upgrade-trial holds cluster version {version}: run kvctl upgrade finish to end the trial"
         );
     }
     while let Some(version) =
@@ -68,7 +68,7 @@ pub(crate) async fn report(service: &Arc<Service>, id: NodeId, newest_version: u
         caller: Caller { user: UserId::CLUSTER, forwards: true, ..Caller::default() },
         share: Share::none(),
     };
-    let request = Request::new(body, Bytes::new(), context).expect("a change of the members has no command");
+    let request = Request::new(body, Bytes::new(), context).expect("a membership change has no command");
     service.call(request, &service.peers, None).await.result.map(drop)
 }
 

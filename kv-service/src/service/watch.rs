@@ -1,4 +1,4 @@
-//! Answers the requests of watches.
+//! Serves watches by long polling: each request waits for matching changes, and returns the position to resume from.
 
 use std::sync::{Arc, PoisonError};
 
@@ -22,14 +22,14 @@ use crate::tasks::notifier::{Inbox, Notifier, Registration};
 enum PollOutcome {
     /// The request is already answered, or its client is no longer connected.
     Finished,
-    /// The watch must wait, because the client has no memory for the answer.
+    /// The watch must wait, because the client has no memory for the response.
     NoMemory,
     /// No change before this position matches the watch. If the position is the end of the history, the watch
     /// is registered there.
     NoChanges(Position, Option<Registration>),
 }
 
-/// The user of a request, and the secret of the tokens at its arrival. The logout of all clients replaces that secret.
+/// A request's user, and the token-signing secret when it arrived. Logging out all clients replaces the secret.
 #[derive(Clone, Copy)]
 struct Login {
     user: UserId,
@@ -37,8 +37,7 @@ struct Login {
 }
 
 impl Service {
-    /// Answers a watch request as soon as a change matches. If none does, sends an empty answer before
-    /// the time limit.
+    /// Answers a watch request as soon as a change matches. If none does, sends an empty response before the deadline.
     pub(super) fn watch(
         self: &Arc<Self>,
         query: WatchQuery,
@@ -57,8 +56,8 @@ impl Service {
             let _until_answered = share;
             let now = Instant::now();
             let longest = deadline.saturating_duration_since(now).min(MAX_WATCH_POLL_TIMEOUT);
-            // The waiting time is random. Otherwise, watches that start together would keep timing
-            // out together, and each burst of answers would delay all other requests.
+            // The waiting time is random. Otherwise, watches that start together would keep timing out together, and
+            // each burst of responses would delay all other requests.
             let percent = 50 + service.rng.lock().unwrap_or_else(PoisonError::into_inner).below(41);
             let until = now + longest * percent as u32 / 100;
             let mut stopping = service.parts.stopping.clone();
@@ -93,8 +92,8 @@ impl Service {
             .map_or_else(|| Ok(read(&feed)), |reason| Err(Refusal::NotApplied(reason)))
     }
 
-    /// Waits for the next changes, at most until the time `until`. Returns the answer, or `None` if
-    /// the request no longer needs one.
+    /// Waits for the next changes, at most until the time `until`. Returns the response, or `None` if the request no
+    /// longer needs one.
     async fn next_changes(
         self: &Arc<Self>,
         mut query: WatchQuery,
@@ -153,7 +152,7 @@ impl Service {
         }
     }
 
-    /// Reads the next changes, and sends them as the answer.
+    /// Reads the next changes, and sends them as the response.
     async fn poll_changes(
         &self,
         query: &WatchQuery,

@@ -1,8 +1,8 @@
-//! Calls for users, roles and tokens.
+//! etcd's `Auth` service: users, roles and tokens.
 //!
-//! etcd checks the caller, then the arguments, and then the names, and it ignores some repeated changes. The store has
-//! other rules, which its log entries fix. So each handler applies etcd's rules before it proposes a change. The store
-//! still checks the change, because another one can overtake it.
+//! etcd validates the caller, the arguments and the names in that order, and ignores some duplicate changes. The
+//! store's rules differ, and cannot change because existing log entries depend on them. Each handler therefore applies
+//! etcd's rules before proposing. The store validates again, because a concurrent change may commit first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ pub(crate) async fn authenticate(
         }
     };
     if !access.is_enabled() {
-        // This node may not have applied the entry that enables access control. Without a leader, its own state counts.
+        // This node may not have applied the entry that enables authentication. Without a leader, its own state counts.
         drop(call.catch_up().await);
     }
     if !service.access().is_enabled() {
@@ -65,7 +65,8 @@ pub(crate) async fn authenticate(
     Ok(AuthenticateResponse { header: Some(call.header().await?), token })
 }
 
-/// Returns the users and roles after all changes that were acknowledged before this call, if the caller has the role `root`.
+/// Returns the users and roles after all changes that were acknowledged before this call, if the caller has the `root`
+/// role.
 async fn administer(call: &mut Call) -> Result<Arc<Access>, Status> {
     // Like the change itself, this read waits for a leader, because etcd's clients do not repeat these calls.
     while let Err(status) = call.catch_up().await {

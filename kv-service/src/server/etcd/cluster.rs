@@ -1,4 +1,4 @@
-//! Calls that list and change the members of the cluster.
+//! etcd's `Cluster` service: lists, adds, removes, updates and promotes members.
 
 use kv_client::etcd::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
@@ -43,8 +43,8 @@ pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<Mem
     Ok(MemberAddResponse { header: Some(header), member: Some(member), members })
 }
 
-/// The node that waits at `address` to be added under its own id. In etcd's order, a node that runs there is a
-/// removed member whose directory is about to be emptied.
+/// Returns the node that is waiting at `address` to join under its own ID. With etcd's workflow (add first, then
+/// start), a node running there is a removed member whose data directory is about to be wiped.
 async fn newcomer(service: &Service, address: &str) -> Option<Applicant> {
     if service.parts().profile.is_like_etcd {
         return None;
@@ -143,7 +143,7 @@ async fn await_change(call: &mut Call) {
     while waiting.catch_up().await.is_err() && Instant::now() + MEMBER_CHANGE_BACKOFF < waiting.deadline {
         sleep(MEMBER_CHANGE_BACKOFF).await;
     }
-    // The list of members is a local read, which must not fail because the wait has used the time.
+    // Listing the members is a local read, so it gets a fresh deadline after the wait.
     call.deadline = Call::within(&call.api).deadline;
 }
 

@@ -133,17 +133,17 @@ pub(crate) fn keys<'a>(key: &'a Bytes, end: &'a Bytes) -> Result<Keys<'a>, Statu
     }
 }
 
-/// Converts a range end of etcd. "No upper bound" is `\0` in etcd, and an empty slice in the store.
+/// Converts an etcd range end. "No upper bound" is `\0` in etcd, and an empty slice in the store.
 pub(crate) const fn bound(end: &[u8]) -> &[u8] {
     if let [0] = end { &[] } else { end }
 }
 
-/// Converts a record of the store to a key-value pair of etcd.
+/// Converts a record of the store to an etcd key-value pair.
 pub(crate) fn pair(record: Record) -> mvccpb::KeyValue {
     key_value(record.key, record.value, record.meta)
 }
 
-/// Creates a key-value pair of etcd.
+/// Creates an etcd key-value pair.
 pub(crate) fn key_value(key: Bytes, value: Bytes, meta: KeyMeta) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key,

@@ -1,4 +1,4 @@
-//! Calls for leases. In the API of etcd, lease ids are signed numbers, and times are in seconds.
+//! etcd's `Lease` service. In the etcd API, lease IDs are signed, and TTLs are in seconds.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -26,7 +26,7 @@ use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{AFTER_ALL_KEYS, Renewed, Share, Use};
 
-/// The time to live that a response contains for a lease that does not exist.
+/// The TTL that a response contains for a lease that does not exist.
 const NO_TIME: i64 = -1;
 
 pub(crate) async fn grant(mut call: Call, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
@@ -60,8 +60,8 @@ pub(crate) async fn revoke(
     }
 }
 
-/// Renews a lease for each request of the stream, until the client ends the stream. The requests that arrive
-/// during one batch form the next batch, and the answers keep the order of the requests.
+/// Renews a lease for each request of the stream, until the client ends the stream. The requests that arrive during one
+/// batch form the next batch, and the responses keep the order of the requests.
 pub(crate) async fn keep_alive(
     api: Arc<Api>,
     mut requests: Requests,
@@ -163,7 +163,7 @@ pub(crate) async fn time_to_live(
         if !request.keys {
             return Ok(response);
         }
-        // As an answer, the page could take the memory for which the next one waits.
+        // If still charged as a response, this page could take the memory that the next page waits for.
         let data = Bytes::copy_from_slice(&data);
         memory.push(call.api.reserve(Use::Pages, 3 * data.len())?);
         let mut keys = Reader::new(&data);

@@ -1,4 +1,4 @@
-//! Calls that show the state of one node: status, alarms, hashes and snapshots.
+//! etcd's `Maintenance` service: status, alarms, hashes, defragmentation and leadership transfer.
 
 use bytes::Bytes;
 use kv_client::command::Outcome;
@@ -123,7 +123,7 @@ async fn disarm(call: &mut Call, named: Alarm) -> Result<Option<Alarm>, Status> 
     let found = active(call, named);
     if found.is_some_and(|alarm| alarm.is_divergence()) {
         return Err(errors::failed(
-            "the member has other data than the majority: replace it, and the alarm ends",
+            "the member's data differs from the majority's: replace the member to clear the alarm",
         ));
     }
     if found.is_some_and(|alarm| alarm.kind == AlarmKind::NoSpace) {
@@ -136,12 +136,12 @@ async fn disarm(call: &mut Call, named: Alarm) -> Result<Option<Alarm>, Status> 
     Ok(found)
 }
 
-/// Returns the memory that holds no data to the system. The node keeps serving meanwhile.
+/// Returns unused memory to the operating system. The node keeps serving meanwhile.
 pub(crate) async fn defragment(call: Call, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
     call.api.check_operator().await?;
     let Parts { memory, node, .. } = call.api.service.parts();
     let unavailable =
-        || Status::new(Code::Unavailable, "the node loads a snapshot, or stops: try again later");
+        || Status::new(Code::Unavailable, "the node is loading a snapshot or shutting down: try again later");
     memory.defragment(node).await.ok_or_else(unavailable)?;
     Ok(DefragmentResponse { header: None })
 }
@@ -189,7 +189,7 @@ pub(crate) async fn move_leader(
     }
 }
 
-/// Refuses each request as etcd does in a cluster that has no version to return to.
+/// Rejects every request, as etcd does when there is no version to downgrade to.
 pub(crate) async fn downgrade(call: Call, request: DowngradeRequest) -> Result<DowngradeResponse, Status> {
     call.api.check_operator().await?;
     let numbers: Result<Vec<u64>, _> = request.version.split('.').map(str::parse).collect();

@@ -1,4 +1,4 @@
-//! Sends a [backup](crate::backup::format) of the store, to clients of etcd and to `kvctl snapshot save`.
+//! Sends a [backup](crate::backup::format) of the store, to etcd clients and to `kvctl snapshot save`.
 //!
 //! Only the call `Snapshot` can send etcd's format. `GET /snapshot`, which `kvctl` uses, always sends ours.
 
@@ -78,7 +78,10 @@ impl Download {
 }
 
 fn too_many() -> Status {
-    Status::new(Code::ResourceExhausted, "the node already sends other backups: try again later")
+    Status::new(
+        Code::ResourceExhausted,
+        "too many backup downloads are in progress on this node: try again later",
+    )
 }
 
 fn joined<T>(result: Result<io::Result<T>, tokio::task::JoinError>) -> io::Result<T> {
@@ -96,7 +99,7 @@ pub(crate) async fn stream(
     answers: ResponseSender,
 ) -> Result<(), Status> {
     requests.next::<SnapshotRequest>().await?;
-    // As with etcd, the playbook for a lost majority first saves a snapshot at the survivor.
+    // etcd's runbook for quorum loss starts by saving a snapshot from a surviving member, which has no leader.
     let download =
         Download::start(&api, api.service.parts().config.etcd_snapshots, WithoutLeader::SavesOwnLog).await?;
     // etcd does not count the hash, which is the last part.
@@ -137,7 +140,7 @@ pub(crate) async fn file(api: &Api, query: Option<&str>) -> Response<Outgoing> {
 /// this node. The list is empty if the node sends no snapshots for etcd.
 pub(crate) async fn locked_out_users(api: &Api) -> Response<Outgoing> {
     if api.check_operator().await.is_err() {
-        return text(StatusCode::FORBIDDEN, "only the role root may list the users\n");
+        return text(StatusCode::FORBIDDEN, "only the root role may list the users\n");
     }
     let (access, matters) = (api.service.access(), api.service.parts().config.etcd_snapshots);
     let names = if matters { access.users_without_bcrypt() } else { Vec::new() };

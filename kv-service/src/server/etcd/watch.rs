@@ -1,5 +1,5 @@
 //! Serves watches. One stream can contain many watches, and one task serves the whole stream. So responses never
-//! interleave: clients of etcd lose changes if another response arrives between the fragments of a revision.
+//! interleave: etcd clients lose changes if another response arrives between the fragments of a revision.
 //!
 //! Invariant (whole revisions): all changes of one revision are in one response, unless the client
 //! accepts fragments, which split a revision over several responses.
@@ -41,8 +41,7 @@ use crate::service::{Share, Work};
 use crate::store::Feed;
 use crate::tasks::notifier::Inbox;
 
-/// The cancel reason for a watch whose user may not read the keys. Clients of etcd recognise the
-/// error by this exact text.
+/// The cancel reason for a watch whose user may not read the keys. etcd clients recognise the error by this exact text.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 const INVALID_TOKEN: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
@@ -97,7 +96,8 @@ pub(crate) async fn serve(
         stream.answer_progress_request();
         let check_at = stream.open.wants_progress.map(|request| request.check_at);
         if confirming.is_none() && !waiting.is_empty() {
-            // In its own task, the read keeps no place in the queue of the node while a delivery waits for the client.
+            // A separate task keeps the read from holding a slot in the node's queue while a delivery waits for the
+            // client.
             let confirmed = confirm(Arc::clone(&stream.api), stream.answers.clone(), mem::take(&mut waiting));
             confirming = Some(Box::pin(stream.api.service.workers().run(confirmed)));
         }
@@ -285,8 +285,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Sends the requested progress report if one revision is true for all watches. A stream without watches gets no
-    /// report, as in etcd.
+    /// Sends the requested progress report once a single revision is valid for all watches. As in etcd, a stream
+    /// without watches gets no report.
     fn answer_progress_request(&mut self) {
         let Some(request) = &mut self.open.wants_progress else { return };
         let now = Instant::now();

@@ -1,4 +1,4 @@
-//! The table of etcd's calls, with the paths and the handler of each.
+//! The etcd API's routing table: the gRPC path, JSON paths and handler of each method.
 
 use std::future::ready;
 use std::pin::Pin;

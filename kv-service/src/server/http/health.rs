@@ -46,7 +46,7 @@ impl Check {
             Self::Alive => {
                 require(!service.health().now().is_removed, "the node is no longer a member of its cluster")?;
                 let status = timeout_at(call.deadline, service.parts().node.status()).await;
-                require(matches!(status, Ok(Some(_))), "the consensus thread does not answer")
+                require(matches!(status, Ok(Some(_))), "the consensus thread is not responding")
             }
             Self::NoCorruption => {
                 let is_sound = service.own_alarms().iter().all(|alarm| alarm.kind != AlarmKind::Corrupt);

@@ -206,7 +206,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
             ..=1 if self.is_writing && has_read => self.session.note_progress(),
             ..=1 => {}
             2 => self.session.out.ping(),
-            _ => return Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not answer a ping")),
+            _ => return Err(io::Error::new(io::ErrorKind::TimedOut, "the client did not respond to a ping")),
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! Keeps the data from web pages that make their own host name resolve to the node (DNS rebinding).
+//! Protects keys and backups from DNS rebinding, in which a web page makes its own hostname resolve to the node.
 //!
-//! Such a page has the same origin as its request, and cannot choose the `Host` header. With TLS, the certificate does not
-//! match its name.
+//! The browser treats such requests as same-origin, but the page cannot forge the `Host` header. TLS connections need
+//! no check, because the node's certificate does not match the page's hostname.
 
 use std::net::IpAddr;
 

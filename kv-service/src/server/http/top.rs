@@ -1,4 +1,4 @@
-//! Serves the page `/top`, from which `kvctl top` and `/ui` get the largest prefixes and the busiest clients.
+//! Serves the `/top` page, from which `kvctl top` and `/ui` get the largest prefixes and the busiest clients.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ pub(super) async fn answer(api: &Api, query: Option<&str>) -> Response<Outgoing>
     match api.check_operator().await {
         Ok(()) => {}
         Err(status) if status.code == Code::PermissionDenied => {
-            return text(StatusCode::FORBIDDEN, "only the role root may see the prefixes and the clients\n");
+            return text(StatusCode::FORBIDDEN, "only the root role may see the prefixes and the clients\n");
         }
         Err(_) => {
             return text(StatusCode::SERVICE_UNAVAILABLE, "the node cannot check the user now: retry\n");

@@ -1,4 +1,4 @@
-//! Serves the page `/ui`, which shows the cluster to its operator.
+//! Serves the `/ui` page, which shows the cluster to its operator.
 
 use std::sync::Arc;
 

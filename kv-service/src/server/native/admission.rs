@@ -100,7 +100,9 @@ impl Admission {
                 share.use_for(Use::Running);
                 share
             }
-            State::Idle | State::Waiting(_) => unreachable!("a frame is decoded only after it has a share"),
+            State::Idle | State::Waiting(_) => {
+                unreachable!("a frame is decoded only after its memory is reserved")
+            }
         }
     }
 }

@@ -1,10 +1,9 @@
-//! The connection of one client. The task of the connection reads requests, passes them to the
-//! node, and writes the answers.
+//! The connection of one client. The task of the connection reads requests, passes them to the node, and writes the
+//! responses.
 //!
-//! The task submits the requests from each socket read as one batch, and writes all available
-//! answers as one batch. The task stops reading if too many requests wait, or if there is no memory
-//! for the next request. It also stops reading if too many unsent bytes are queued for the client.
-//! In these cases, only this client has to wait.
+//! The task submits the requests from each socket read as one batch, and writes all available responses as one batch.
+//! The task stops reading if too many requests wait, or if there is no memory for the next request. It also stops
+//! reading if too many unsent bytes are queued for the client. In these cases, only this client has to wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,8 +56,8 @@ pub(crate) struct Connection {
     /// The times of the last successful read and write.
     read_at: Instant,
     written_at: Instant,
-    /// The time since which the client has waited for an answer without receiving any bytes. When
-    /// this wait reaches [`SIGN_OF_LIFE`], the node sends an empty frame as a keep-alive.
+    /// The time since which the client has waited for a response without receiving any bytes. When this wait reaches
+    /// [`SIGN_OF_LIFE`], the node sends an empty frame as a keep-alive.
     silent_since: Option<Instant>,
     /// Whether the previous iteration of the loop was ready to read from the client.
     reading: bool,
@@ -187,7 +186,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Starts to write the answers that are ready, if all earlier answers were written.
+    /// Starts to write the responses that are ready, if all earlier responses were written.
     fn take_answers(&mut self) -> Result<(), ConnectionError> {
         if self.outgoing.has_remaining() {
             return Ok(());

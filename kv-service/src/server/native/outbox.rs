@@ -1,12 +1,11 @@
-//! Collects the answers of one connection until its task writes them.
+//! Collects the responses of one connection until its task writes them.
 //!
-//! The task of the node produces many answers in one iteration of its loop. The node's task encodes
-//! each answer directly into the buffer of the connection, and notifies the connection's task. So
-//! the connection's task runs only once for each iteration, and writes all answers with one system
-//! call.
+//! The task of the node produces many responses in one iteration of its loop. The node's task encodes each response
+//! directly into the buffer of the connection, and notifies the connection's task. So the connection's task runs only
+//! once for each iteration, and writes all responses with one system call.
 //!
 //! Invariant (bounded-outbox): while more than [`MAX_UNREAD_BYTES`] wait for the client, the connection takes no
-//! requests. The memory budget limits the answers to the requests that already run.
+//! requests. The memory budget limits the responses to the requests that already run.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -23,7 +22,7 @@ use super::waiting::{Waiter, Waiting};
 use crate::limits::MAX_UNREAD_BYTES;
 use crate::service::{Answered, CallId, Client, ReplySink, Share, Use};
 
-/// The waiting requests and the unsent answers of one connection.
+/// The waiting requests and the unsent responses of one connection.
 #[derive(Debug)]
 pub(crate) struct Outbox {
     client: Arc<Client>,
@@ -39,18 +38,18 @@ struct State {
     limits: FrameLimits,
     /// The memory of `frames`.
     memory: Share,
-    /// The buffer in which each head is encoded, so that an answer needs no allocation.
+    /// The buffer in which each head is encoded, so that a response needs no allocation.
     head: Vec<u8>,
-    /// Whether an answer was too long for a frame, so that the connection must be closed.
+    /// Whether a response was too long for a frame, so that the connection must be closed.
     broken: bool,
 }
 
 /// The state of a connection's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct View {
-    /// The number of requests that wait for an answer.
+    /// The number of requests that wait for a response.
     pub(crate) waiting: usize,
-    /// Whether the unsent answers exceed `MAX_UNREAD_BYTES`, because the client is not reading them.
+    /// Whether the unsent responses exceed `MAX_UNREAD_BYTES`, because the client is not reading them.
     pub(crate) full: bool,
     /// The time for the next call of [`Outbox::expire`]. If this time is `None`, no request waits.
     pub(crate) wake_at: Option<Instant>,
@@ -71,7 +70,7 @@ impl Outbox {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a request that waits for its answer, see [`answer`](Self::answer).
+    /// Adds a request that waits for its response, see [`answer`](Self::answer).
     pub(crate) fn add(&self, request: Waiter) -> CallId {
         self.state().waiting.add(request)
     }
@@ -82,8 +81,7 @@ impl Outbox {
         View { waiting: state.waiting.len(), full: state.is_full(), wake_at: state.waiting.wake_at() }
     }
 
-    /// Answers the requests whose time limit has passed. The function `answered` creates each
-    /// answer.
+    /// Answers the requests whose deadline has passed. The function `answered` creates each response.
     pub(crate) fn expire(&self, now: Instant, answered: impl Fn(Refusal) -> Answered) {
         let mut state = self.state();
         for request in state.waiting.expire(now) {
@@ -96,8 +94,8 @@ impl Outbox {
         self.state().push(id, answered);
     }
 
-    /// Moves the unsent answers into the empty buffer `out`, and their memory into the empty share
-    /// `memory`. Returns false if the connection must be closed.
+    /// Moves the unsent responses into the empty buffer `out`, and their memory into the empty share `memory`. Returns
+    /// false if the connection must be closed.
     pub(crate) fn take_frames(&self, out: &mut WriteBuffer, memory: &mut Share) -> bool {
         let mut state = self.state();
         debug_assert!(!out.has_remaining(), "the earlier answers must be written first");
@@ -106,12 +104,12 @@ impl Outbox {
         !state.broken
     }
 
-    /// Waits until the outbox may contain new answers.
+    /// Waits until the outbox may contain new responses.
     pub(crate) async fn filled(&self) {
         self.filled.notified().await;
     }
 
-    /// Removes all requests, because the connection has ended. Later answers are dropped.
+    /// Removes all requests, because the connection has ended. Later responses are dropped.
     pub(crate) fn close(&self) {
         let mut state = self.state();
         state.waiting.clear();
@@ -158,13 +156,13 @@ impl State {
         self.head.clear();
         postcard::to_io(&Reply { id, revision, term, index, result }, &mut self.head)
             .expect("plain data written to memory cannot fail");
-        // The buffer changes places with that of the connection.
+        // The buffer is swapped with the connection's, which may have different limits.
         self.frames.set_limits(self.limits);
         if let Err(error) = self.frames.push(&self.head, [&data]) {
             tracing::error!(%error, "a reply exceeds the limits of the protocol; closing the connection");
             self.broken = true;
         }
-        // Whole pages change the shared counters less often.
+        // Rounding up to whole pages updates the shared counters less often.
         self.memory.resize(self.frames.remaining().next_multiple_of(4 << 10));
     }
 }

@@ -14,8 +14,8 @@ use super::waiting::Waiter;
 use crate::server::error::ConnectionError;
 use crate::service::{Caller, Reply, ReplySink, Request, RequestContext, Service, Share, Trace};
 
-/// Decodes a request and passes it to the service. `outbox` gets the answer, at the latest when the
-/// time limit of the request has passed.
+/// Decodes a request and passes it to the service. `outbox` gets the response, at the latest when the timeout of the
+/// request has passed.
 ///
 /// # Errors
 /// Fails if the frame does not contain the id of a request, because the node cannot answer such a

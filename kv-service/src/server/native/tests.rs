@@ -354,7 +354,7 @@ async fn a_client_that_does_not_read_its_answers_is_disconnected() {
     let (mut client, served) = node.connect().await;
     let began = Instant::now();
     for id in 0.. {
-        // When the answers have filled the stream, the node stops reading requests.
+        // When the responses have filled the stream, the node stops reading requests.
         let request = read(id, 0, 0);
         if timeout(Duration::from_secs(1), client.write_all(&request)).await.is_err() {
             break;

@@ -1,4 +1,4 @@
-//! The requests of one connection that wait for an answer, with their time limits.
+//! The requests of one connection that wait for a response, with their timeouts.
 //!
 //! All requests share one timer, [`Waiting::wake_at`]. The timer fires at or before the earliest deadline. It
 //! can fire early, because answering a request does not reset the timer. So answering a request needs only
@@ -59,7 +59,7 @@ impl Waiting {
         self.wake_at
     }
 
-    /// Removes and returns the requests whose time limit has passed.
+    /// Removes and returns the requests whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<Waiter> {
         if self.wake_at.is_none_or(|wake_at| now < wake_at) {
             return Vec::new();

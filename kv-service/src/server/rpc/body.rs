@@ -1,4 +1,4 @@
-//! The body of an HTTP request.
+//! Reads HTTP request bodies through one interface for HTTP/1 and HTTP/2.
 
 use std::future::poll_fn;
 use std::mem;
@@ -67,7 +67,7 @@ impl Http1Body {
 
 impl Drop for Http1Body {
     /// Discards the rest of a request that the node has answered early. Closing the connection instead would make the
-    /// client's write fail, and the client would not read the answer.
+    /// client's write fail, and the client would not read the response.
     fn drop(&mut self) {
         if let Some(mut body) = self.0.take().filter(|body| !body.is_end_stream())
             && let Ok(runtime) = Handle::try_current()

@@ -1,4 +1,5 @@
-//! Sends the requests of a call to the service, and creates the headers of its responses.
+//! Executes an etcd API call against the service: submits its requests, retries temporary refusals, and builds response
+//! headers.
 
 use std::mem;
 use std::sync::Arc;
@@ -18,10 +19,10 @@ use crate::server::placement::leave_consensus_thread;
 use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Trace, Use};
 use crate::store::{AlarmKind, ExtraCommand};
 
-/// A call of an etcd client, with its time limit and the memory reserved for its request.
+/// A call of an etcd client, with its timeout and the memory reserved for its request.
 pub(crate) struct Call {
     pub(crate) api: Arc<Api>,
-    /// The time limit for the service.
+    /// The deadline for the service.
     pub(crate) deadline: Instant,
     /// The end of the client's `grpc-timeout`. It also ends a call that can otherwise stay open indefinitely.
     pub(crate) expires: Option<Instant>,
@@ -31,7 +32,7 @@ pub(crate) struct Call {
     pub(crate) needs_leader: bool,
 }
 
-/// An answer of the service, with the header for the response to the client.
+/// A response of the service, with the header for the response to the client.
 pub(crate) struct Served<T = Answer> {
     pub(crate) answer: T,
     pub(crate) data: Bytes,
@@ -49,8 +50,8 @@ pub(crate) struct TxnOptions {
 }
 
 impl Call {
-    /// Creates a call with the default time limit. The node uses such calls for the individual steps of a
-    /// long-lived stream.
+    /// Creates a call with the default timeout. The node uses such calls for the individual steps of a long-lived
+    /// stream.
     pub(crate) fn within(api: &Arc<Api>) -> Self {
         Self {
             api: Arc::clone(api),
@@ -61,7 +62,7 @@ impl Call {
         }
     }
 
-    /// Sends a request without a `Command`, such as a read, to the service, and waits for the answer.
+    /// Sends a request without a `Command`, such as a read, to the service, and waits for the response.
     pub(crate) async fn ask(&mut self, body: Body) -> Result<Served, Status> {
         self.ask_as(self.api.user, body).await
     }
@@ -88,7 +89,7 @@ impl Call {
                 (request.is_change(), api.service.call(request, &api.client, trace))
             })?;
         let mut answered = answered.await;
-        // The caller of a watch repeats it. Its long wait must not occupy a turn.
+        // Watches are retried by their callers, so that a long poll does not hold a retry permit.
         if !matches!(body, Body::Watch(_)) && answered.must_retry(is_change) {
             let _request = api.client.memory.charge(Use::Running, bytes);
             let repeat = Box::pin(async {
@@ -177,7 +178,9 @@ impl Call {
             self.refuse_if_corrupt()?;
         }
         let (command, mut bytes) = (Command::Transaction(transaction), Vec::with_capacity(512));
-        let Command::Transaction(transaction) = &command else { unreachable!("it was just created") };
+        let Command::Transaction(transaction) = &command else {
+            unreachable!("the command was just built from a transaction")
+        };
         let encoded =
             if is_wide { transaction.encode_wide(&mut bytes) } else { command.encode_wide(&mut bytes) };
         encoded.map_err(|error| errors::command(&error))?;
@@ -231,7 +234,7 @@ impl Served<TransactionResult> {
     }
 }
 
-/// When a call that stays open must end, besides on a node that stops or was removed.
+/// What a long-lived call requires of the node. Every such call also ends if the node shuts down or is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Needs {
     /// The client has asked for a node with a leader.
@@ -241,7 +244,7 @@ pub(crate) struct Needs {
 }
 
 impl Api {
-    /// Repeats a request until it gets an answer for the client.
+    /// Repeats a request until it gets a response for the client.
     async fn repeat<F: Future<Output = Answered>>(
         &self,
         mut answered: Answered,
@@ -261,7 +264,7 @@ impl Api {
                 sleep(pause).await;
             };
             if timeout_at(deadline, wait).await.is_err() {
-                // The refusal of a write says more than a timeout, after which its outcome would be unknown.
+                // For a write, return the refusal: a timeout would leave the outcome unknown.
                 let late = errors::refused(&Refusal::NotApplied(Reason::DeadlinePassed));
                 return if is_change { Ok(answered) } else { Err(late) };
             }
@@ -311,7 +314,7 @@ pub(crate) async fn until<T>(
     expires: Option<Instant>,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    // The timer comes first, so that a call whose task runs late cannot succeed after its time limit.
+    // The timer comes first, so that a call whose task runs late cannot succeed after its deadline.
     tokio::select! {
         biased;
         Some(()) = async { sleep_until(expires?).await; Some(()) } => {
@@ -327,7 +330,7 @@ fn has_long_range(transaction: &Transaction<'_>) -> bool {
         .any(&|operation| matches!(operation, Operation::Read(Query::Range(range)) if range.limit != 1))
 }
 
-/// The error for a transaction whose results are too long for one answer.
+/// The error for a transaction whose results are too long for one response.
 pub(crate) fn results_too_long(revision: i64) -> Status {
     let text = format!(
         "the transaction was applied (the revision is now {revision}), but its results are too long: read large ranges \
@@ -336,7 +339,7 @@ pub(crate) fn results_too_long(revision: i64) -> Status {
     Status::new(Code::ResourceExhausted, text)
 }
 
-/// The error for an answer whose type does not match the request. This error indicates a bug.
+/// The error for a response whose type does not match the request. This error indicates a bug.
 pub(crate) fn unexpected() -> Status {
-    Status::new(Code::Internal, "the node's answer does not match the request: this is a bug")
+    Status::new(Code::Internal, "the node's response does not match the request: this is a bug")
 }

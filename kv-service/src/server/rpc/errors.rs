@@ -1,5 +1,4 @@
-//! Converts errors of the store and of the node to errors of etcd. If etcd has no corresponding
-//! error, the client receives the error text of `kvd`.
+//! Maps store and node errors to etcd's status codes and texts. Errors without an etcd equivalent keep `kvd`'s text.
 
 use kv_client::command::{AccessError, CommandError, Field, Outcome};
 use kv_client::protocol::{BadRequest, ChangeRefusal, MoveRefusal, Reason, Refusal};
@@ -71,19 +70,19 @@ pub(crate) fn diverged() -> Status {
     Status::new(Code::Unavailable, DIVERGED)
 }
 
-/// The error for a backup of such a member. `etcdctl` has one endpoint, and repeats an unavailable call without end.
+/// The error for a backup of a diverged member. `etcdctl` has only one endpoint, and would retry `Unavailable` forever.
 pub(crate) fn diverged_backup() -> Status {
     Status::new(Code::FailedPrecondition, DIVERGED)
 }
 
-const DIVERGED: &str = "this member has other data than the majority (alarm CORRUPT): use another member";
+const DIVERGED: &str = "this member's data differs from the majority's (alarm CORRUPT): use another member";
 
 /// Whether a call that has failed with `status` can succeed at this node a little later.
 pub(crate) fn is_temporary(status: &Status) -> bool {
     status.code == Code::Unavailable || status.text == too_many_requests().text
 }
 
-/// The error for a change of the members that must wait for an earlier entry.
+/// The error for a membership change that must wait for an earlier entry.
 pub(crate) fn change_in_progress() -> Status {
     Status::new(Code::Unavailable, "the leader has not committed an earlier change yet: try again")
 }
@@ -108,7 +107,7 @@ pub(crate) fn duplicate_key() -> Status {
     invalid("etcdserver: duplicate key given in txn request")
 }
 
-/// Converts a refusal of the service to an error of etcd.
+/// Converts a refusal of the service to an etcd error.
 pub(crate) fn refused(refusal: &Refusal) -> Status {
     match refusal {
         Refusal::NotLeader { .. } | Refusal::NoLeader => no_leader(),
@@ -173,7 +172,7 @@ pub(crate) fn invalid_management() -> Status {
     invalid("etcdserver: invalid auth management")
 }
 
-/// Converts an error of access control to an error of etcd.
+/// Converts an RBAC error to an etcd error.
 pub(crate) fn access(error: AccessError) -> Status {
     match error {
         AccessError::NoUser => no_user(),
@@ -195,7 +194,7 @@ pub(crate) fn access(error: AccessError) -> Status {
     }
 }
 
-/// Converts the error of an invalid command to an error of etcd.
+/// Converts the error of an invalid command to an etcd error.
 pub(crate) fn command(error: &CommandError) -> Status {
     match error {
         CommandError::Limit { field: Field::Key, found: 0, .. } => no_key(),
@@ -227,9 +226,9 @@ pub(crate) fn outcome(outcome: Outcome) -> Status {
         Outcome::CopiesTooMuch { bytes, most } => Status::new(
             Code::ResourceExhausted,
             format!(
-                "the request would copy, return or need {bytes} bytes or more (expected at most {most}); nothing was changed: divide it into smaller ranges of keys"
+                "the request would copy, return or need {bytes} bytes or more (expected at most {most}); nothing was changed: split the request into smaller key ranges"
             ),
         ),
-        other => Status::new(Code::Internal, format!("the store answered {other:?}")),
+        other => Status::new(Code::Internal, format!("unexpected result from the store: {other:?}")),
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct Exchange {
     /// Whether the call must fail if the node has no leader. Clients request this with the header
     /// `hasleader`.
     needs_leader: bool,
-    /// The time limit for the service, which is at most a minute.
+    /// The deadline for the service, which is at most a minute.
     deadline: Instant,
     /// See [`Call::expires`].
     pub(crate) expires: Option<Instant>,
@@ -50,7 +50,7 @@ impl Exchange {
         Self { api, encoding, needs_leader, deadline, expires, body: request.into_body() }
     }
 
-    /// Answers a call that has one request and one answer.
+    /// Answers a call that has one request and one response.
     pub(crate) async fn unary<Q, R, F>(self, handler: impl FnOnce(Call, Q) -> F) -> Response<Outgoing>
     where
         Q: Message + Default + DeserializeOwned,
@@ -102,7 +102,7 @@ impl Exchange {
         Ok((Call { api, deadline, expires, share, needs_leader }, request))
     }
 
-    /// Answers a call with a stream of answers. The handler runs [in a task](in_task), so it must wait for
+    /// Answers a call with a stream of responses. The handler runs [in a task](in_task), so it must wait for
     /// [`ResponseSender::ready`]. See [`Needs`] for `changes`.
     pub(crate) fn stream<F>(
         self,
@@ -128,8 +128,8 @@ impl Exchange {
         })
     }
 
-    /// Like [`stream`](Self::stream), but delays the headers of a JSON response until the first answer, as etcd does. Clients
-    /// such as etcd3gw take the status 200 for proof that the watch exists, or that the lease was renewed.
+    /// Like [`stream`](Self::stream), but delays the headers of a JSON response until the first response, as etcd does.
+    /// Clients such as etcd3gw take the status 200 for proof that the watch exists, or that the lease was renewed.
     pub(crate) async fn confirmed_stream<F>(
         self,
         changes: bool,
@@ -151,7 +151,7 @@ impl Exchange {
 }
 
 impl Encoding {
-    /// Creates the response for a complete answer.
+    /// Creates the response for a complete response.
     pub(crate) fn whole(self, answer: Bytes) -> Response<Outgoing> {
         self.response(match self {
             Self::Grpc => Outgoing::Message(answer),
@@ -175,7 +175,7 @@ impl Encoding {
         }
     }
 
-    /// Creates a response to which the handler adds answers.
+    /// Creates a response to which the handler adds responses.
     pub(crate) fn stream<F>(
         self,
         account: &Arc<Account>,

@@ -39,7 +39,7 @@ impl Encoding {
                 out.extend_from_slice(&prefix(length));
                 message.encode_raw(out);
             }
-            Self::Json => serde_json::to_writer(out, message).expect("messages are always JSON"),
+            Self::Json => serde_json::to_writer(out, message).expect("messages always serialize"),
         }
     }
 }

@@ -15,7 +15,7 @@ const MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 /// A partly decompressed request.
 pub(super) struct Gunzip {
-    /// Exists only from the first step to the last, so that a short request never waits with it.
+    /// Exists only between steps, so that a small request never holds a decoder while it waits.
     decoder: Option<Box<MultiGzDecoder<Vec<u8>>>>,
     /// The number of compressed bytes that the decoder has taken.
     position: usize,

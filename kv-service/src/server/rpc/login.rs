@@ -30,19 +30,21 @@ const GUEST_CALLS: [&str; 2] = ["/etcdserverpb.Cluster/MemberList", "/etcdserver
 /// The prefix of HTTP Basic authentication, with which browsers and Prometheus send name and password.
 const BASIC: &str = "Basic ";
 
-/// Refuses requests from web pages, except for GET. Otherwise, any website could change the store
-/// through the browser of an operator (cross-site request forgery). GET is allowed because the page
-/// `/ui` needs it. GET is also safe, because browsers do not let other websites read the answers.
+/// Refuses requests from web pages, except for GET. Otherwise, any website could change the store through the browser
+/// of an operator (cross-site request forgery). GET is allowed because the `/ui` page needs it. GET is also safe,
+/// because browsers do not let other websites read the responses.
 pub(crate) fn check_origin(request: &Request<Incoming>) -> Result<(), Status> {
     match request.method() != Method::GET && request.headers().contains_key(ORIGIN) {
-        true => Err(Status::new(Code::PermissionDenied, "the node refuses calls from pages in browsers")),
+        true => {
+            Err(Status::new(Code::PermissionDenied, "the node rejects requests from web pages in browsers"))
+        }
         false => Ok(()),
     }
 }
 
 /// The error for all calls of a client without the required certificate.
 pub(crate) fn no_certificate() -> Status {
-    Status::new(Code::Unauthenticated, "the client needs a certificate of the cluster's authority")
+    Status::new(Code::Unauthenticated, "the client needs a certificate signed by the cluster's CA")
 }
 
 pub(crate) fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
@@ -129,8 +131,8 @@ impl Api {
         Err(response)
     }
 
-    /// Checks that the user has all permissions, according to the entries that this node has applied. Fails if
-    /// the node cannot tell whether access control is enabled.
+    /// Checks that the user has all permissions, according to the entries that this node has applied. Fails if the node
+    /// cannot tell whether authentication is enabled.
     pub(crate) async fn check_operator(&self) -> Result<(), Status> {
         if self.is_guest {
             return Err(errors::access(AccessError::Denied));

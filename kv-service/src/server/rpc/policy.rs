@@ -1,4 +1,4 @@
-//! The operator's rules for the requests of all clients.
+//! The configured access policy for clients: allowed hosts, CORS origins, certificate users and token expiry.
 
 use hyper::header::{HOST, HeaderMap, HeaderValue, ORIGIN};
 use kv_client::browsing::TOOL_HEADER;

@@ -122,7 +122,7 @@ impl Requests {
             let Some(data) = self.data().await? else {
                 return match self.rest.trim_ascii().is_empty() {
                     true => Ok(None),
-                    false => Err(invalid("the call ends within a request")),
+                    false => Err(invalid("the stream ended in the middle of a request")),
                 };
             };
             self.append(&data)?;
@@ -212,7 +212,7 @@ impl Requests {
     /// Waits for more bytes of an incomplete request.
     async fn continue_request(&mut self) -> Result<(), Status> {
         let data = self.data().await?;
-        self.append(&data.ok_or_else(|| invalid("the call ends within a request"))?)
+        self.append(&data.ok_or_else(|| invalid("the stream ended in the middle of a request"))?)
     }
 
     async fn text(&mut self) -> Result<(Bytes, Share), Status> {

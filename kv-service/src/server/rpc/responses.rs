@@ -1,4 +1,4 @@
-//! The body of an HTTP response: a complete answer, or a stream to which a handler adds answers.
+//! The body of an HTTP response: a complete response, or a stream to which a handler adds responses.
 //!
 //! Invariant (whole messages): a response never ends inside a message. Clients would take that for a malformed message,
 //! so the body fails instead, which resets an HTTP/2 stream and closes an HTTP/1 connection.
@@ -25,39 +25,37 @@ use crate::tasks::workers::Workers;
 
 /// The body of a response.
 pub(crate) enum Outgoing {
-    /// A complete JSON answer.
+    /// A complete JSON response.
     Text(Bytes),
-    /// A complete gRPC answer. The trailers with the result of the call follow the answer.
+    /// A complete gRPC response. The trailers with the result of the call follow the response.
     Message(Bytes),
     /// The state after `Message` was sent: only the trailers remain, which report success.
     Result,
-    /// A stream to which the handler adds answers.
+    /// A stream to which the handler adds responses.
     Stream(Box<Stream>),
 }
 
 /// A handler has failed with this code after it had sent a part of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the response has failed in the middle of a message: {0:?}")]
+#[error("the response failed in the middle of a message: {0:?}")]
 pub(crate) struct Interrupted(pub(crate) Code);
 
-/// A future that produces the answers of a stream. The connection polls the future only while it
-/// sends the response. If the client cancels the call, the connection drops both the response and
-/// the handler.
+/// A future that produces the responses of a stream. The connection polls the future only while it sends the response.
+/// If the client cancels the call, the connection drops both the response and the handler.
 pub(crate) type Handler = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
-/// A handler, with the answers that the connection has not sent yet.
+/// A handler, with the responses that the connection has not sent yet.
 pub(crate) struct Stream {
     handler: Option<Handler>,
     answers: ResponseSender,
-    /// The gRPC trailers or the interruption, which follow the last answer. `None` until the handler has ended.
+    /// The gRPC trailers or the interruption, which follow the last response. `None` until the handler has ended.
     ending: Option<Result<HeaderMap, Interrupted>>,
-    /// The HTTP status of a JSON stream that has failed with no answer waiting.
+    /// The HTTP status of a JSON stream that has failed with no response waiting.
     failure: Option<StatusCode>,
     _memory: Share,
 }
 
-/// Collects the answers of a stream until the connection sends them. All clones add answers to the
-/// same stream.
+/// Collects the responses of a stream until the connection sends them. All clones add responses to the same stream.
 #[derive(Clone)]
 pub(crate) struct ResponseSender(Arc<Buffer>);
 
@@ -72,7 +70,7 @@ struct State {
     bytes: Vec<u8>,
     /// Answers that were moved out of `bytes` and are the next to be passed to the connection.
     ready: Bytes,
-    /// Whether the answers are lines of JSON.
+    /// Whether the responses are lines of JSON.
     has_lines: bool,
     is_inside_message: bool,
     /// Grows while the client reads.
@@ -111,7 +109,7 @@ pub(crate) async fn unless_too_large<T>(
     }
     Err(Status::new(
         Code::Unavailable,
-        "the keys have changed too much while the client was reading the answer: read faster",
+        "the keys have changed too much while the client was reading the response: read faster",
     ))
 }
 
@@ -160,7 +158,7 @@ impl ResponseSender {
         );
     }
 
-    /// Waits until the client can take an answer of this length. See [`Backpressure::ready`].
+    /// Waits until the client can take a response of this length. See [`Backpressure::ready`].
     pub(crate) async fn ready(&self, bytes: usize) {
         self.0.backpressure.ready(bytes).await;
     }
@@ -174,7 +172,7 @@ impl ResponseSender {
                 return Ok(());
             }
             if self.state().progress == before {
-                return Err(Status::new(Code::DeadlineExceeded, "the client does not read the answer"));
+                return Err(Status::new(Code::DeadlineExceeded, "the client stopped reading the response"));
             }
         }
     }
@@ -195,7 +193,7 @@ impl ResponseSender {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks whether there are answers. If there are none, the next answer wakes the task of `context`.
+    /// Checks whether there are responses. If there are none, the next response wakes the task of `context`.
     fn poll_filled(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.state();
         if !state.bytes.is_empty() || !state.ready.is_empty() {
@@ -218,7 +216,7 @@ impl ResponseSender {
             true => state.ready.iter().position(|byte| *byte == b'\n').map_or(usize::MAX, |at| at + 1),
             false => MAX_UNREAD_BYTES,
         };
-        // An empty rest would hold the memory.
+        // Even an empty remainder would keep the buffer allocated.
         let piece =
             if end < state.ready.len() { state.ready.split_to(end) } else { mem::take(&mut state.ready) };
         state.progress += u64::from(!piece.is_empty());
@@ -238,7 +236,7 @@ impl Stream {
         Self { handler: Some(handler), answers, ending: None, failure: None, _memory }
     }
 
-    /// Runs the handler until it has added an answer, or has ended.
+    /// Runs the handler until it has added a response, or has ended.
     pub(crate) fn poll_answer(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(handler) = self.handler.as_mut().filter(|_| self.answers.poll_filled(context).is_pending())
         else {

@@ -1,4 +1,4 @@
-//! The result of a call in gRPC: a code and a text.
+//! gRPC status codes and messages, and their HTTP equivalents.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -61,7 +61,7 @@ impl Status {
     }
 }
 
-/// Adds the result of a call to the headers or trailers of an answer.
+/// Adds the result of a call to the headers or trailers of a response.
 pub(crate) fn add_result(headers: &mut HeaderMap, result: Result<(), &Status>) {
     const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
     match result {
@@ -86,7 +86,7 @@ fn escaped(text: &str) -> String {
     for byte in text.bytes() {
         match byte {
             b' '..=b'~' if byte != b'%' => escaped.push(char::from(byte)),
-            _ => write!(escaped, "%{byte:02X}").expect("writing to a text cannot fail"),
+            _ => write!(escaped, "%{byte:02X}").expect("writing to a String cannot fail"),
         }
     }
     escaped

@@ -1,7 +1,7 @@
-//! Lets tokens expire that a client no longer uses.
+//! Expires idle authentication tokens.
 //!
-//! A token contains the time of its login, so each node accepts a new one. After that, a node accepts the token
-//! while it has a call with it, and for the time to live after the last such call.
+//! A token contains its login time, so every node accepts it for one TTL after login. Beyond that, a node accepts the
+//! token while a call on that node is using it, and for one TTL after the last such call.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

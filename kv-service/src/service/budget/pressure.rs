@@ -1,7 +1,9 @@
-//! Narrows the budget to what the [memory](crate::memory) of the node has left.
+//! Shrinks the budget under [memory pressure](crate::memory), when the node has less memory left than the budget
+//! allows.
 //!
-//! Long requests and long answers wait, and each kind gets half of that memory. Short calls, and bytes that have already
-//! arrived, are refused only if the memory is exhausted. So pressure delays neither a delete nor the renewal of a lease.
+//! Large requests and large responses each get half of the remaining memory, and wait for it. Small requests, and bytes
+//! that have already arrived, are refused only once memory is exhausted, so pressure delays neither deletes nor lease
+//! renewals.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering::Relaxed;
@@ -40,7 +42,7 @@ impl Clients for Budget {
     fn transient_bytes(&self) -> u64 {
         // The other uses are reservations, or can stay indefinitely.
         let requests = self.used.sum(&[Use::Arriving, Use::Running]);
-        // The encoding of an answer leaves buffers of about its own size.
+        // The encoding of a response leaves buffers of about its own size.
         (requests + 2 * self.used.sum(&[Use::Pages, Use::Encoding, Use::Unread])) as u64
     }
 
@@ -65,7 +67,7 @@ impl Clients for Budget {
         if count > 0 {
             tracing::warn!(
                 connections = count,
-                "the memory is exhausted, so the node closes connections: give it more memory, or lower --max-clients"
+                "out of memory; closing connections: give the node more memory, or lower --max-clients"
             );
         }
     }
@@ -76,7 +78,7 @@ impl Clients for Budget {
     }
 
     fn release_hoarded(&self) {
-        // Only clients that hold as much as the node has left for them can be the cause.
+        // Stalled clients can be the cause only if they hold as much memory as the node has left for them.
         if self.closed_shortfalls[0].note(self.available() / 2) {
             self.shortage.notify_one();
         }
@@ -98,7 +100,7 @@ impl Account {
         self.budget.available() < self.budget.total()
     }
 
-    /// Returns the bytes that the node lacks to give the account `bytes` more.
+    /// Returns the shortfall if the account were to grow by `bytes`, or 0 if they fit.
     pub(super) fn missing_under_pressure(
         &self,
         purpose: Use,

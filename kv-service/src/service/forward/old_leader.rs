@@ -1,5 +1,5 @@
-//! Forwards requests to a leader whose program has only peer protocol 1, during an upgrade. The follower then acts
-//! as a client at the leader's client port.
+//! Forwards requests to a leader that supports only peer protocol 1, during a rolling upgrade. The follower connects to
+//! the leader's client port as an ordinary client.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

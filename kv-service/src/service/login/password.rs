@@ -1,5 +1,5 @@
-//! Calculates and checks the hashes of passwords. Those from etcd use bcrypt. New ones use PBKDF2, unless the node has a
-//! cost for bcrypt.
+//! Password hashing and verification. Hashes imported from etcd use bcrypt. New hashes use PBKDF2, unless a bcrypt cost
+//! is configured.
 
 use std::hint::black_box;
 use std::num::NonZeroU32;
@@ -12,11 +12,12 @@ use ring::pbkdf2;
 use crate::limits::PASSWORD_HASH_ITERATIONS;
 use crate::store::{Access, bcrypt};
 
-/// A hash that belongs to no password.
+/// A dummy hash that matches no password.
 pub(super) const NO_PASSWORD: PasswordHash =
     PasswordHash { iterations: PASSWORD_HASH_ITERATIONS, salt: [0; 16], hash: [0; 32] };
 
-/// Starts a new password that is a bcrypt hash already. A request to the leader has no other field for it (ADR 0020).
+/// The prefix that marks a new password as a bcrypt hash. Forwarded requests have no separate field for this (ADR
+/// 0020).
 const HASHED: &str = "\0bcrypt\0";
 
 /// What a password is compared with.
@@ -70,7 +71,7 @@ pub(super) fn hash(Secret(password): &Secret, bcrypt_cost: Option<u8>) -> Passwo
         return hash;
     }
     let mut made = PasswordHash { iterations: PASSWORD_HASH_ITERATIONS, salt: rand::random(), hash: [0; 32] };
-    let iterations = NonZeroU32::new(PASSWORD_HASH_ITERATIONS).expect("it is not 0");
+    let iterations = NonZeroU32::new(PASSWORD_HASH_ITERATIONS).expect("the iteration count is not 0");
     let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
     pbkdf2::derive(algorithm, iterations, &made.salt, password.as_bytes(), &mut made.hash);
     made

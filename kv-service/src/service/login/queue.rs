@@ -1,7 +1,7 @@
-//! Lets one client at a time hash a password, in a fair order.
+//! A fair queue that lets one client at a time hash a password.
 //!
-//! The next turn goes to the address whose last turn is the oldest. Within an address, it goes to the name whose
-//! last turn is the oldest. The order does not depend on whether a user exists.
+//! The next turn goes to the least recently served address and, within that address, to the least recently served
+//! username. The order does not reveal whether a user exists.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -23,7 +23,7 @@ pub(super) struct Client {
 enum Source {
     Unknown,
     V4(u32),
-    /// The first 64 bits, because one host can have all addresses with them.
+    /// The /64 prefix, because a single host can own all of its addresses.
     V6(u64),
     Administrator,
 }
@@ -65,7 +65,7 @@ impl Queue {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the receiver of the client's turn. It fails if the queue is full, and the client has the most places.
+    /// Queues the client. The receiver fails if the queue overflows while this client has the most entries.
     pub(super) fn join(&self, client: Client) -> oneshot::Receiver<Turn> {
         let ((sender, turn), mut state) = (oneshot::channel(), self.state());
         state.waiting.retain(|(_, sender)| !sender.is_closed());

@@ -1,4 +1,5 @@
-//! Carries out the changes of [`roster`](crate::membership::roster) on the leader.
+//! Executes [`roster`](crate::membership::roster) edits on the leader, such as adding, promoting or moving a member.
+//! Also publishes this node's addresses at startup.
 
 use std::sync::PoisonError;
 
@@ -70,7 +71,7 @@ impl Service {
         // After this read, the node knows all changes that were complete before the call. So no denial is outdated.
         let confirmed = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
         confirmed.map_err(|error| self.read_refusal(error))?;
-        // A learner that answers adds one reachable voter, so its promotion cannot cost the majority.
+        // Promoting a responsive learner adds a reachable voter, so it cannot break the quorum.
         let is_behind = match edit {
             Edit::Promote { id } => self.catches_up(*id).await.is_none(),
             _ => false,
@@ -87,7 +88,7 @@ impl Service {
             Ok((vec![without_raise(members, MemberChange::Put(member))], notes))
         };
         match change_members(&self.parts.node, None, margin_before(deadline), plan).await {
-            Ok(entry) => tracing::info!(%entry, ?edit, "the members have changed"),
+            Ok(entry) => tracing::info!(%entry, ?edit, "membership changed"),
             Err(Unchanged::Denied(denial)) => return Ok(Err(denial)),
             Err(Unchanged::Propose(ProposeError::Change(ChangeError::Unchanged))) => {}
             Err(Unchanged::Propose(ProposeError::Change(error))) if !is_early(&error) => {
@@ -115,7 +116,7 @@ impl Service {
         None
     }
 
-    /// Answers a node that has no cluster yet.
+    /// Handles a joining node's claim to the member ID that was reserved for it.
     pub(in crate::service) async fn answer_claim(&self, node: Applicant, deadline: Instant) -> Answered {
         let members = self.observed.borrow().configuration.clone();
         let answer = match members {
@@ -141,7 +142,7 @@ impl Service {
         NodeId::new(rng.next_u64() | 1 << 60).expect("one bit is set")
     }
 
-    /// Waits until the cluster can store notes. Returns false if the node has stopped.
+    /// Waits for a cluster version that supports per-member metadata (notes). Returns false if the node stopped.
     async fn wait_for_notes(&self) -> bool {
         let has_notes = |seen: &Observation| {
             seen.configuration.as_ref().is_some_and(|all| all.cluster_version() >= HAS_NOTES)
@@ -155,7 +156,7 @@ impl Service {
         let profile = &self.parts.profile;
         let (node, overwrites) = (profile.applicant(self.local()), profile.is_like_etcd);
         if profile.has_moved && !overwrites && self.publish(Edit::Relocate(node.clone())).await {
-            tracing::info!("the cluster has recorded the new addresses of this node");
+            tracing::info!("the cluster recorded this node's new addresses");
         }
         let has_urls = overwrites || !profile.peer_urls.is_empty() || !profile.client_urls.is_empty();
         if has_urls && self.publish(Edit::Publish { node, overwrites }).await {
@@ -174,7 +175,7 @@ impl Service {
             {
                 Ok(Ok(_)) => return true,
                 Ok(Err(Denial::OldCluster)) => {
-                    tracing::debug!("the leader is too old to record these addresses")
+                    tracing::debug!("the leader's release is too old to record this node's addresses")
                 }
                 Ok(Err(denial)) => {
                     tracing::warn!("cannot publish this node's name and addresses: {denial}");

@@ -1,4 +1,4 @@
-//! The metrics that exist only under the names of etcd.
+//! Metrics that are exported only under etcd's names, for existing dashboards and alerts.
 
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -94,7 +94,7 @@ fn hexadecimal(id: &str) -> &str {
     id.trim_start_matches('0')
 }
 
-/// Counts the durations above the first bound of a bucket that is at least `millis`.
+/// Counts the durations above `millis`, rounded up to the next bucket boundary.
 fn longer_than(histogram: &Histogram, millis: u64) -> u64 {
     let (durations, limit) = (histogram.read(), Duration::from_millis(millis));
     let from_limit = durations.buckets().skip_while(|(bound, _)| bound.is_some_and(|bound| bound < limit));

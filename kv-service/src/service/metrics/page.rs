@@ -1,4 +1,4 @@
-//! The metrics of a node at one moment.
+//! Renders the `/metrics` page from the node's current state.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::memory::Memory;
 use crate::service::Budget;
 use crate::store::Activity;
 
-/// The data from which the page `/metrics` is created.
+/// The data from which the `/metrics` page is created.
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) status: NodeStatus,
@@ -43,7 +43,7 @@ pub(crate) struct Page {
     pub(crate) log: Arc<LogStats>,
     pub(crate) traffic: Arc<Statistics>,
     pub(crate) peers: Vec<(NodeId, Arc<PeerStatistics>)>,
-    /// The time at which the first certificate expires on which connections depend.
+    /// The earliest expiry time among the certificates in use.
     pub(crate) certificate_ends: Option<SystemTime>,
     /// Whether members have different data after the same log entry.
     pub(crate) has_diverged: bool,
@@ -57,7 +57,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Writes the page in the text format of OpenMetrics.
+    /// Writes the page in the OpenMetrics text format.
     pub(crate) fn open_metrics(self) -> String {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(self));

@@ -1,4 +1,4 @@
-//! Reads which resources this process uses.
+//! Reads the CPU time, memory and file descriptors that this process uses.
 
 #[cfg(target_os = "linux")]
 use std::fs;
@@ -10,13 +10,13 @@ use rustix::param::{clock_ticks_per_second, page_size};
 /// The resources that this process uses. A value is 0 if the system does not report it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
-    /// The processor time, in user and system mode.
+    /// The CPU time, in user and system mode.
     pub(crate) cpu: Duration,
     /// The resident memory in bytes.
     pub(crate) memory_bytes: u64,
     pub(crate) virtual_bytes: u64,
     pub(crate) open_files: u64,
-    /// The time from 1970 until the start of the process.
+    /// The process start time, since the Unix epoch.
     pub(crate) started: Duration,
 }
 
@@ -46,7 +46,7 @@ impl Usage {
         0
     }
 
-    /// Reports only the processor time, because the other values need `/proc`.
+    /// Reports only the CPU time, because the other values need `/proc`.
     #[cfg(not(target_os = "linux"))]
     pub(crate) fn now() -> Self {
         let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);

@@ -1,4 +1,4 @@
-//! Writes metrics in the text format of OpenMetrics, which Prometheus reads.
+//! Writes metrics in the OpenMetrics text format, which Prometheus reads.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,7 +12,6 @@ use raft_core::metrics::{Durations, Histogram};
 pub(super) struct Writer<'a>(pub(super) DescriptorEncoder<'a>);
 
 impl Writer<'_> {
-    /// Writes a number that can increase and decrease.
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: impl Into<Number>) -> fmt::Result {
         self.0.encode_descriptor(name, help, None, MetricType::Gauge)?.encode_gauge(&value.into().0)
     }
@@ -34,7 +33,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes the gauge 1 for each set of labels.
+    /// Writes an info metric: a gauge of 1 for each label set.
     pub(super) fn info<'a, const N: usize>(
         &mut self,
         name: &str,
@@ -45,7 +44,6 @@ impl Writer<'_> {
         labels.into_iter().try_for_each(|labels| metric.encode_family(&labels)?.encode_gauge(&1.0))
     }
 
-    /// Writes a number that only increases while the process runs.
     pub(super) fn counter(&mut self, name: &str, help: &str, value: impl EncodeCounterValue) -> fmt::Result {
         count(&mut self.0.encode_descriptor(name, help, None, MetricType::Counter)?, value)
     }

@@ -1,4 +1,5 @@
-//! The counts of one node. Each thread has its own sketches, so requests on different threads share no lock.
+//! One node's load counters for `kvctl top`, by client, connection and key prefix. Each thread has its own
+//! [`Sketch`]es, so requests on different threads share no lock.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -39,8 +40,8 @@ pub(super) struct NodeCounts {
     pub(super) uses: Vec<(Source, Vec<u8>, Counts)>,
 }
 
-/// The sketches of one thread. The arrays have one for clients and one for connections, because many short
-/// connections must not replace the clients.
+/// One thread's sketches. Each array has a sketch for clients and another for connections, so that many short-lived
+/// connections cannot displace the clients.
 #[derive(Debug, Default)]
 pub(super) struct Sketches {
     pub(super) sources: [Sketch<Source>; 2],
@@ -150,7 +151,7 @@ impl Load {
         counts
     }
 
-    /// Adds one sketch of all threads. A thread waits only while that sketch is copied.
+    /// Sums the selected sketch over all threads. Each thread is blocked only while its sketch is copied.
     fn largest<K: Copy + Ord>(
         &self,
         period: u64,

@@ -1,4 +1,4 @@
-//! Finds the keys of a request.
+//! Extracts the keys of a request, for `kvctl top` and the slow request log.
 
 use kv_client::command::{Keys, Operation, Properties, Transaction};
 use kv_client::escape::printable_bytes;
@@ -52,7 +52,7 @@ pub(super) fn quoted(text: &[u8]) -> String {
     format!("\"{}\"", escaped(text).replace('"', "\\\""))
 }
 
-/// Different keys give different texts.
+/// Escapes a key unambiguously: different keys never produce the same text.
 pub(super) fn escaped(key: &[u8]) -> String {
     let parts: Vec<_> = key.split(|byte| *byte == b'\\').map(printable_bytes).collect();
     parts.join("\\\\")

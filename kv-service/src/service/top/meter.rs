@@ -1,4 +1,4 @@
-//! Counts the calls, keys, bytes and watches of one connection.
+//! Counts one connection's requests, keys, bytes and watches for `kvctl top`.
 
 use std::hash::BuildHasher;
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ pub(crate) struct Meter {
     is_watcher: OnceLock<()>,
 }
 
-/// The most writes of a transaction that count for their own prefixes.
+/// Up to this many writes per transaction are attributed to their own prefixes.
 const MAX_COUNTED_WRITES: u32 = 256;
 
 /// Counts as an open watch until it is dropped.
@@ -50,7 +50,7 @@ impl Meter {
     }
 
     pub(crate) fn count_calls(&self, user: UserId, calls: u64, now: Instant) {
-        // A health check or an expired token must not take the watches from their user.
+        // The watches stay attributed to their user after a health check or a request with an expired token.
         if user != UserId::NONE {
             self.connection.user.store(user.0, Relaxed);
         }
@@ -84,7 +84,7 @@ impl Meter {
         let count = |key: &[u8], writes: u32, bytes: u32| {
             self.count_key(user, now, key, Counts { calls: 1, writes: writes.into(), bytes: bytes.into() });
         };
-        // This can be the consensus thread, so a wide transaction counts for its first key.
+        // This may run on the consensus thread, so a very large transaction is attributed to its first key.
         if !(2..=MAX_COUNTED_WRITES).contains(&touched.writes) {
             count(touched.start.bytes(), touched.writes, touched.bytes);
         } else if let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command) {

@@ -26,10 +26,10 @@ impl Prefix {
     }
 }
 
-/// Returns the prefixes of a key, from the shortest to the longest.
+/// Returns a key's prefixes, shortest first.
 ///
-/// Each of the first segments ends one. If the first segment has a number, the name before the number is also a
-/// prefix, so that `job1` and `job2` count together.
+/// A prefix ends after each of the first few segments. If the first segment contains a number, the text before the
+/// number is also a prefix, so that `job1` and `job2` are counted together.
 pub(super) fn prefixes(key: &[u8]) -> ArrayVec<&[u8], { MAX_SEGMENTS_PER_PREFIX + 1 }> {
     let key = &key[..key.len().min(MAX_PREFIX_BYTES)];
     let start = key.iter().take_while(|byte| **byte == b'/').count();

@@ -1,4 +1,4 @@
-//! Selects the rows of a table.
+//! Selects the top rows of a `kvctl top` table that has several numeric columns (*measures*).
 
 use std::cmp::Reverse;
 
@@ -17,7 +17,7 @@ pub(super) fn keep_largest<T, const N: usize>(
     items.extend(marked.into_iter().filter(|(_, is_kept, _)| *is_kept).map(|(.., item)| item));
 }
 
-/// Whether a longer prefix has 90% of each measure of a shorter one, whose row then says nothing new.
+/// Whether a longer prefix accounts for 90% of a shorter prefix in every measure, making the shorter row redundant.
 pub(super) fn replaces<const N: usize>(longer: [u64; N], shorter: [u64; N]) -> bool {
     longer.into_iter().zip(shorter).all(|(part, whole)| part >= whole - whole / 10)
 }

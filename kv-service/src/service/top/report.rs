@@ -1,6 +1,6 @@
-//! Adds the counts of all nodes, and creates the JSON document of the page `/top`.
+//! Sums the counters of all nodes into the JSON document served at `/top`.
 //!
-//! Keys and names are escaped here, so each reader of the document gets text without control characters.
+//! Keys and names are escaped here, so no consumer of the document sees control characters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -180,7 +180,7 @@ fn source_row(source: Source, row: &SourceRow<'_>, access: &Access) -> Value {
     with_prefix(fields, main_prefix(&row.uses))
 }
 
-/// Returns the most used prefix, or the longest part of it that has more than half of its uses.
+/// Returns the most used prefix, or its longest extension that accounts for more than half of its uses.
 fn main_prefix<'a>(uses: &BTreeMap<&'a [u8], u64>) -> Option<&'a [u8]> {
     let (top, most) = uses.iter().rev().max_by_key(|(_, count)| **count)?;
     let parts = uses.iter().filter(|(prefix, count)| prefix.starts_with(top) && **count > most / 2);

@@ -1,8 +1,8 @@
-//! Counts the heaviest of any number of items in fixed memory, for the recent past.
+//! A heavy-hitters sketch: tracks the most active recent items in fixed memory.
 //!
-//! The hash of an item selects a bucket, and each bucket runs the algorithm Space-Saving (Metwally, Agrawal and
-//! El Abbadi, 2005). A new item replaces the lightest one and inherits its weight. So a heavy item stays, however
-//! many light ones pass. An item inherits no counts, so a count is never too high.
+//! An item's hash selects a bucket, and each bucket runs the Space-Saving algorithm (Metwally, Agrawal and El Abbadi,
+//! 2005). A new item replaces the lightest item and inherits its weight, so a heavy item survives any number of light
+//! ones. Counts are not inherited, so they are never overestimated.
 
 use std::ops::AddAssign;
 

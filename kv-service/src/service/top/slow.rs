@@ -1,4 +1,5 @@
-//! Logs one line for each slow request, with its client, its keys and its stages. The line has no values.
+//! The slow request log: one rate-limited line per request, with its client, keys and time per stage. Values are never
+//! logged.
 
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,7 +69,7 @@ impl SlowLog {
     }
 }
 
-/// Measures the stages of one request. A slow request that ends without an answer is logged when its trace is dropped.
+/// Measures the stages of one request. A slow request that ends without a response is logged when its trace is dropped.
 #[derive(Debug)]
 pub(crate) struct Trace {
     meter: Arc<Meter>,
@@ -79,7 +80,7 @@ pub(crate) struct Trace {
     stage: Stage,
     /// The time in each stage, without the time since the request has entered the current one.
     micros: [u32; STAGES.len()],
-    /// If the node repeats the request after a temporary refusal: whether the request is a change.
+    /// `Some(is_change)` if the node retries the request after a temporary refusal.
     repeats: Option<bool>,
     has_ended: AtomicBool,
 }
@@ -108,7 +109,7 @@ impl Trace {
         })
     }
 
-    /// Leaves the line to the trace of the [retries](Self::of_retries), if the answer makes the node repeat the request.
+    /// Traces a first attempt. If the node retries, only the trace of the [retries](Self::of_retries) is logged.
     pub(crate) fn of_first_attempt(client: &Client, request: &Request) -> Option<Self> {
         let mut trace = Self::of(client, request)?;
         trace.repeats = Some(request.is_change());
@@ -137,7 +138,7 @@ impl Trace {
         self.has_ended.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the trace with the answer to its request.
+    /// Ends the trace with the response to its request.
     pub(crate) fn answered(&self, answered: &Answered, is_awaited: impl Fn() -> bool) {
         if self.repeats.is_some_and(|is_change| answered.must_retry(is_change)) && is_awaited() {
             return self.discard();

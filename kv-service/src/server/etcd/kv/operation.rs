@@ -1,5 +1,4 @@
-//! Converts transactions and operations of etcd to those of the store, and their results to
-//! responses of etcd.
+//! Converts etcd transactions and operations to the store's types, and their results to etcd responses.
 
 use bytes::Bytes;
 use kv_client::command::{
@@ -45,8 +44,8 @@ pub(super) fn delete(request: &DeleteRangeRequest) -> Result<Operation<'_>, Stat
     Ok(Operation::Delete(Delete { keys, previous: request.prev_kv }))
 }
 
-/// Converts a transaction whose longest list may have `most` items. As in etcd, each nested transaction gets what
-/// that list leaves of `most`.
+/// Converts a transaction with at most `most` items per list. As in etcd, the limit for nested transactions is `most`
+/// minus the length of the longest list.
 pub(super) fn transaction(request: &TxnRequest, most: usize) -> Result<Transaction<'_>, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let left = most.checked_sub(longest).ok_or_else(errors::too_many_operations)?;
@@ -68,7 +67,7 @@ pub(super) fn is_serializable(request: &TxnRequest) -> bool {
     operations.peek().is_some() && operations.all(is_one)
 }
 
-/// Whether a plain transaction could fail with another of its errors than in etcd.
+/// Whether the transaction can fail in several ways, where the plain encoding might report a different error from etcd.
 pub(super) fn has_competing_errors(transaction: &Transaction<'_>) -> bool {
     let keeps = |operation: &Operation<'_>| {
         matches!(operation, Operation::Put(Put { value: None, .. } | Put { lease: None, .. }))

@@ -1,6 +1,7 @@
-//! Decodes a transaction, after it has counted the parts (comparisons and operations) and reserved their memory.
-//! Each part needs much more memory after decoding than in the request, so a short request could otherwise fill the
-//! memory of the node. The generated decoder also allows less nesting than etcd, so this module decodes the levels.
+//! Decodes a transaction after counting its *parts* (comparisons and operations) and reserving memory for them.
+//!
+//! A decoded part is much larger than its encoding, so a small request could otherwise exhaust the node's memory. This
+//! module also decodes nested transactions itself, because the generated decoder allows less nesting than etcd.
 
 use std::sync::Arc;
 

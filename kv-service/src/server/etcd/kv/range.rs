@@ -1,9 +1,8 @@
 //! Serves `Range` and `RangeStream` calls, which read one key or a range of keys.
 //!
-//! The store returns a range in pages, but clients of etcd expect one message. If the range has
-//! several pages, the node copies the store, which takes constant time. It reads the pages of the
-//! copy twice: first to determine the length of the message, and then to send the message.
-//! `RangeStream` reads the pages once, and sends each as its own message.
+//! The store returns a range in pages, but etcd clients expect one message. If the range has several pages, the node
+//! copies the store, which takes constant time. It reads the pages of the copy twice: first to determine the length of
+//! the message, and then to send the message. `RangeStream` reads the pages once, and sends each as its own message.
 
 use std::mem;
 use std::sync::Arc;
@@ -291,7 +290,7 @@ struct Pages {
 enum Cursor {
     /// All keys that follow this one, if the range is sorted by key.
     After(Vec<u8>),
-    /// The keys in any other order with their memory, and the position of the next one.
+    /// For any other sort order: the sorted keys, their reservation, and the index of the next key.
     Sorted(Arc<(Sorted, Share)>, usize),
 }
 
@@ -301,7 +300,7 @@ impl Pages {
             Cursor::After(Vec::new())
         } else {
             let sorted = store.sorted(query, *limit);
-            // As an answer, the order could take the memory for which its own pages wait.
+            // If charged as a response, the sorted keys could take the memory that their own pages wait for.
             let memory = api.reserve(Use::Open, sorted.len() * size_of::<usize>())?;
             Cursor::Sorted(Arc::new((sorted, memory)), 0)
         };

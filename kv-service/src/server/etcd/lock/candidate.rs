@@ -144,10 +144,10 @@ impl Candidate {
         Ok(won.map(|header| (header, created)))
     }
 
-    /// Writes the key, which keeps its place if it exists. Also returns a header if the key is the oldest one.
+    /// Writes the key, preserving its queue position if it exists. Also returns a header if the key is the oldest.
     ///
-    /// `reclaims` is the creation of a key that this call has written before. The call may be an abandoned one, so
-    /// it must neither create the key again after a release, nor replace a proclaimed value.
+    /// `reclaims` is the key's create revision, if this call wrote it before. The client may have abandoned the call,
+    /// so it must neither recreate a released key nor overwrite a proclaimed value.
     async fn write(self, reclaims: Option<u64>) -> Result<(Claim, Option<ResponseHeader>), Status> {
         let value = reclaims.is_none().then_some(&self.value[..]);
         let put = Put { key: &self.key, value, lease: Some(self.lease), previous: true };
@@ -188,7 +188,7 @@ impl Candidate {
             Ok(())
         };
         if let Err(status) = self.api.while_serving(Needs { leader: false, changes: false }, deleting).await {
-            tracing::debug!(error = %status.text, "cannot remove a candidate; its key stays until its lease ends");
+            tracing::debug!(error = %status.text, "cannot delete a lock or election key; it stays until its lease expires");
         }
     }
 }

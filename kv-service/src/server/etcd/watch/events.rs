@@ -1,4 +1,4 @@
-//! Converts changes of the store to events of etcd.
+//! Converts the store's change records to etcd watch events, and batches their gRPC responses.
 
 use bytes::Bytes;
 use kv_client::command::{ChangeRecord, ChangeRecords, KeyValue};
@@ -48,8 +48,8 @@ impl Responses {
     }
 }
 
-/// Converts the changes in an answer of the store. The events refer to the memory of `data`, so
-/// keys and values are not copied.
+/// Converts the changes in a response of the store. The events refer to the memory of `data`, so keys and values are
+/// not copied.
 pub(crate) fn events(data: &Bytes) -> Result<Vec<Event>, Status> {
     let pair = |found: KeyValue<'_>| -> mvccpb::KeyValue {
         key_value(data.slice_ref(found.key), data.slice_ref(found.value), found.meta)

@@ -25,7 +25,7 @@ use crate::server::rpc::status::{Code, Status};
 use crate::service::{Share, Use, Work};
 use crate::store::{Events, Feed, Held};
 
-/// Clients of gRPC refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
+/// gRPC clients refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
 const MAX_UNFRAGMENTED_BYTES: usize = i32::MAX as usize - 1024;
 
 /// One revision of a watch.

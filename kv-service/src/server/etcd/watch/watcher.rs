@@ -1,4 +1,4 @@
-//! One watch: its position in the history of the store, and what it has told its client.
+//! The state of one etcd watch: its position in the store's history, and the progress reported to its client.
 
 use std::mem;
 use std::sync::Arc;
@@ -20,8 +20,7 @@ use crate::service::{Backpressure, Share, Use, Watching};
 use crate::store::{Encoded, Events, Feed};
 use crate::tasks::notifier::{Inbox, Registration};
 
-/// The cancel reason for a watch whose user must log in again. Clients of etcd log in again when
-/// they receive this text.
+/// The cancel reason for a watch whose user must log in again. etcd clients log in again when they receive this text.
 const LOGGED_OUT: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
 
 /// An open watch.

@@ -1,7 +1,7 @@
-//! Lets a client finish a request that the node has already answered, for example with an error.
+//! Drains the rest of a request after the node has responded early, for example with an error.
 //!
-//! RFC 9113 §8.1 allows a reset instead. But some proxies then drop the answer, and their client does not learn that it
-//! must log in again.
+//! RFC 9113 §8.1 allows resetting the stream instead, but some proxies then drop the response, and the client never
+//! learns that it must log in again.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::frames::{Code, Output};
 use crate::limits::{MAX_DISCARDED_REQUESTS_PER_CONNECTION, REQUEST_ARRIVAL_TIMEOUT};
 
-/// The streams whose requests the node discards, each with the time of its answer.
+/// The streams whose requests the node discards, each with the time of its response.
 #[derive(Default)]
 pub(super) struct Discarded(BTreeMap<u32, Instant>);
 

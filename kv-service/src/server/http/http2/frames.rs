@@ -1,4 +1,4 @@
-//! The frames of HTTP/2. `[RFC 9113 §4, §6]`
+//! Parses and writes HTTP/2 frames. `[RFC 9113 §4, §6]`
 
 use bytes::{BufMut, BytesMut};
 use hyper::{HeaderMap, StatusCode};
@@ -7,7 +7,7 @@ use super::hpack;
 use crate::limits::windows::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::limits::{MAX_UNCONFIRMED_BYTES, READ_BUFFER_BYTES};
 
-/// The bytes with which a client starts.
+/// The client connection preface.
 pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const HEAD_BYTES: usize = 9;
@@ -70,7 +70,7 @@ pub(super) enum Code {
     Compression = 9,
 }
 
-/// A mistake of the client that ends its connection.
+/// A protocol violation by the client, which closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the client violates HTTP/2: {1}")]
 pub(super) struct Violation(pub(super) Code, pub(super) &'static str);

@@ -233,7 +233,7 @@ impl Client {
         }
     }
 
-    /// Opens the windows, and expects the answers to all complete requests.
+    /// Opens the windows, and expects the responses to all complete requests.
     async fn finish(&mut self, socket: &mut DuplexStream) {
         self.send(SETTINGS, 0, 0, &[0, 4, 1, 0, 0, 0]);
         self.send(WINDOW_UPDATE, 0, 0, &[1, 0, 0, 0]);

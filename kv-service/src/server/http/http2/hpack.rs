@@ -65,7 +65,7 @@ impl Field {
         match name {
             b":method" => Self::Method(None),
             b":path" => Self::Path(None),
-            // Old clients of etcd send a URL as the authority, which is invalid. etcd ignores it too.
+            // Old etcd clients send a URL as the authority, which is invalid. etcd ignores it too.
             b":authority" => Self::Authority,
             b":scheme" => Self::Scheme,
             b"te" => Self::Te(false),

@@ -29,7 +29,7 @@ use crate::service::{Account, GrpcCalls, Use};
 
 const LAST_PING: &[u8] = b"stopping";
 
-const INVALID_SETTING: Violation = Violation(Code::Protocol, "the value of a setting is not allowed");
+const INVALID_SETTING: Violation = Violation(Code::Protocol, "invalid SETTINGS value");
 
 /// What the calls of a connection may use, and where they are counted.
 pub(crate) struct Resources {
@@ -63,7 +63,7 @@ pub(super) struct Session<A, F> {
     last_stream: u32,
     /// Headers that wait for a `CONTINUATION`: their stream, whether they end it, and their bytes so far.
     partial: Option<(u32, bool, Vec<u8>)>,
-    /// Whether the client has shown that it reads, with a window update or with the answer to a ping.
+    /// Whether the client has shown that it reads, with a window update or with the response to a ping.
     pub(super) has_read: bool,
     has_preface: bool,
     is_closing: bool,
@@ -126,7 +126,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             block.extend_from_slice(frame.payload);
             return match frame.kind == frames::CONTINUATION && frame.stream == stream {
                 true => self.on_headers(frame, is_last, block),
-                false => Err(Violation(Code::Protocol, "a frame interrupts the headers of a call")),
+                false => Err(Violation(Code::Protocol, "expected a CONTINUATION frame")),
             };
         }
         self.has_read |= frame.kind == frames::WINDOW_UPDATE || frame.kind == frames::PING && frame.has(ACK);
@@ -237,7 +237,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         block: impl AsRef<[u8]> + Into<Vec<u8>>,
     ) -> Result<(), Violation> {
         if block.as_ref().len() > 2 * MAX_HTTP_HEADER_BYTES {
-            return Err(Violation(Code::Protocol, "the headers of a call are longer than 16 KiB"));
+            return Err(Violation(Code::Protocol, "the request headers are longer than 16 KiB"));
         }
         if !frame.has(END_HEADERS) {
             self.partial = Some((frame.stream, is_last, block.into()));
@@ -259,7 +259,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             }
         } else if !is_last || head.has_pseudo_headers() {
             // Only trailers can follow the headers of a call, and no call can reuse an id. `[RFC 9113 §5.1.1, §8.1]`
-            return Err(Violation(Code::Protocol, "the headers of a call are on a stream that is not new"));
+            return Err(Violation(Code::Protocol, "request headers on a stream ID that was already used"));
         }
         if is_last {
             self.pass(frame.stream, &[], 0, true);
@@ -298,7 +298,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
     fn on_window_update(&mut self, frame: Frame<'_>) -> Result<(), Violation> {
         let bytes = i64::from(u32::from_be_bytes(frame.fixed()?) & MAX_31);
         if bytes == 0 {
-            return Err(Violation(Code::Protocol, "a window update is empty"));
+            return Err(Violation(Code::Protocol, "WINDOW_UPDATE with an increment of 0"));
         }
         if frame.stream == 0 {
             self.windows.connection += bytes;
@@ -356,11 +356,11 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         self.receive_windows.update(&self.resources.account, &mut self.out);
     }
 
-    /// Tells the client to start no more calls. The calls that are on their way arrive before the answer to the ping, so
-    /// the node still serves them. `[RFC 9113 §6.8]`
+    /// Tells the client to start no more calls. The calls that are on their way arrive before the response to the ping,
+    /// so the node still serves them. `[RFC 9113 §6.8]`
     pub(super) fn announce_close(&mut self) {
         if !self.is_closing {
-            self.out.go_away(MAX_31, Code::NoError, "the node stops");
+            self.out.go_away(MAX_31, Code::NoError, "the node is shutting down");
             self.out.frame(frames::PING, 0, 0, LAST_PING);
         }
     }

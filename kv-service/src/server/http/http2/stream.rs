@@ -33,7 +33,7 @@ pub(super) struct Stream<F> {
     omits_body: bool,
     /// The whole length of the data in `state`, whose sent part also stays in memory.
     data_bytes: usize,
-    /// Since when the stream waits for its own window, and the bytes that it has sent since then.
+    /// When the stream started waiting for its own window, and the bytes sent since.
     waiting: Option<(Instant, usize)>,
     /// Whether the stream is in the queue for the connection's window.
     pub(super) is_blocked: bool,
@@ -67,7 +67,7 @@ pub(super) enum Progress {
 }
 
 impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
-    /// The approximate memory of a call with a short request and a short answer, in bytes.
+    /// The approximate memory of a call with a short request and a short response, in bytes.
     pub(super) const BYTES: usize = size_of::<Self>() + size_of::<F>() + HTTP2_CALL_COST_BYTES;
 
     pub(super) fn new(
@@ -155,7 +155,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         }
     }
 
-    /// The memory of the unread answers, if the client has read less than [`MAX_UNREAD_BYTES`] in `time` although the
+    /// The memory of the unread responses, if the client has read less than [`MAX_UNREAD_BYTES`] in `time` although the
     /// connection could have sent more.
     pub(super) fn stalled_bytes(&self, time: Duration) -> Option<usize> {
         self.waiting.filter(|(since, _)| since.elapsed() >= time)?;
@@ -204,7 +204,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                         return self.end(response.headers());
                     }
                     if let Outgoing::Stream(_) = response.body() {
-                        // A stream of answers has its own share.
+                        // A stream of responses has its own share.
                         self.memory.resize(0);
                     }
                     self.state = State::Sending(response.into_body(), Bytes::new());

@@ -1,4 +1,4 @@
-//! Tells the task of a connection which of its calls can continue.
+//! Per-stream wakers, which tell a connection's task which HTTP/2 streams to poll.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ pub(super) struct Woken(Mutex<State>);
 #[derive(Default)]
 struct State {
     streams: VecDeque<u32>,
-    /// The task of the connection, while it waits. Only the first answer of a batch wakes it.
+    /// The task of the connection, while it waits. Only the first response of a batch wakes it.
     task: Option<Waker>,
 }
 

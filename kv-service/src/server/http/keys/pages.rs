@@ -1,4 +1,4 @@
-//! Encodes what a user may see of the store.
+//! Builds the key browser's JSON pages (listings, history and values), limited to the keys that the user may read.
 
 use kv_client::browsing::{self as page, Binary, Kind, Number, PREVIEW_BYTES, Page};
 use kv_client::undo;
@@ -23,7 +23,7 @@ struct Served<T> {
 struct Listing {
     #[serde(flatten)]
     level: page::Level,
-    /// Tells lost access from deleted keys, which both leave the level empty.
+    /// Distinguishes missing permissions from deleted keys, since both produce an empty listing.
     denied: bool,
 }
 
@@ -53,7 +53,7 @@ impl<'a> Reader<'a> {
                 Ok(self.changes(changes, key))
             }
             (Read::Value, Some(key)) => self.value(key, query.revision),
-            (Read::Value, None) => Err(Status::new(Code::InvalidArgument, "the parameter key is missing")),
+            (Read::Value, None) => Err(Status::new(Code::InvalidArgument, "missing query parameter: key")),
         }
     }
 
@@ -66,7 +66,7 @@ impl<'a> Reader<'a> {
             contents,
         };
         serde_json::to_vec(&Served { page, origin: Origin::of(self.api) })
-            .expect("texts and numbers are always JSON")
+            .expect("strings and numbers always serialize")
     }
 
     fn level(&self, query: &Query) -> Vec<u8> {
@@ -92,7 +92,7 @@ impl<'a> Reader<'a> {
     fn revision(&self, found: Revision, requested_bytes: usize) -> page::Revision {
         let Revision { revision, count, has_puts, has_deletions, listed, mut common } = found;
         if count > 1 {
-            // People delete a directory, and not the bytes that its keys happen to share.
+            // Users delete by directory, so cut the common prefix back to its last slash.
             let directory = common.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
             common.truncate(directory.max(requested_bytes));
         }
@@ -120,7 +120,7 @@ impl<'a> Reader<'a> {
             let oldest = self.store.stats().oldest_revision;
             let reason = match revision < oldest {
                 true => format!("the history before revision {oldest} is compacted"),
-                false => format!("revision {revision} has not written this key"),
+                false => format!("revision {revision} did not write this key"),
             };
             return Err(Status::new(Code::NotFound, reason));
         };

@@ -65,7 +65,7 @@ async fn the_removal_of_a_leader_is_answered_after_it_has_stopped_leading() {
         .write_all(&frame(&encode_head(&Request { id: 1, deadline_ms: 0, user: None, body: body.clone() })))
         .await
         .unwrap();
-    // Another client repeats the request, as if it had lost the answer.
+    // Another client repeats the request, as if it had lost the response.
     let (mut other_client, _served) = node.connect().await;
     observed.wait_for(|seen| is_without(seen, first)).await.expect("the node runs");
     let again = frame(&encode_head(&Request { id: 1, deadline_ms: 0, user: None, body }));

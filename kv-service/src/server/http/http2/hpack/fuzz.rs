@@ -1,4 +1,4 @@
-//! Fuzzes HPACK. Each part of the input is a block of headers, a text in the Huffman code, and the order for an encoder.
+//! Fuzzes HPACK. Each part of the input is used as a header block, as a Huffman-coded string, and as encoder input.
 
 use super::*;
 use crate::fuzz::{SEPARATOR, Target, parts};
