@@ -4,6 +4,7 @@
 //! estimates merely name the memory that it would need.
 
 use std::cell::Cell;
+use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
 
@@ -30,19 +31,37 @@ const MIN_STEP_BYTES: u64 = 64 << 10;
 /// The most, because the other processes grow too.
 const MAX_STEP_BYTES: u64 = 4 * MIB;
 
-/// A command does not fit into its container.
+/// The smallest increase in memory that an error message recommends.
+const MIN_INCREASE_BYTES: u64 = 8 * MIB;
+
+/// A command ran out of memory in its container.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error(
-    "this command needs about {} MiB of memory, but its container has {} MiB left; nothing was changed: raise the \
-     memory limit, or use another container",
-    (.needed.max(.left) + OWN_RESERVE_BYTES + MAX_OTHERS_RESERVE_BYTES) / MIB,
-    (.left + .reserve) / MIB
-)]
 pub(crate) struct Shortage {
     /// The estimated memory of the whole process. Like `left`, it excludes the reserve.
     pub(crate) needed: u64,
+    /// The additional memory for the [log](Allowance::expect_log), if none of it is ever compacted.
+    log_growth: u64,
     left: u64,
     reserve: u64,
+}
+
+impl fmt::Display for Shortage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let with_reserve = |bytes: u64| (bytes + OWN_RESERVE_BYTES + MAX_OTHERS_RESERVE_BYTES) / MIB;
+        // The measurement proved that `left` is too little, whatever the estimate says.
+        let minimum = self.left + (self.left / 8).max(MIN_INCREASE_BYTES);
+        let needed = with_reserve(self.needed.max(minimum));
+        let worst_case = with_reserve(self.needed + self.log_growth);
+        write!(f, "this command needs about {needed} MiB of memory")?;
+        if worst_case > needed {
+            write!(f, " (up to {worst_case} MiB if the data or its history grew after the full backup)")?;
+        }
+        write!(
+            f,
+            ", but its container has {} MiB left; nothing was changed: raise the memory limit, or use another container",
+            (self.left + self.reserve) / MIB
+        )
+    }
 }
 
 impl Shortage {
@@ -60,8 +79,11 @@ impl From<Shortage> for io::Error {
 /// The memory for one load.
 pub(crate) struct Allowance {
     cgroup: Option<Cgroup>,
-    /// The size of the whole input, and the part of it that was read.
+    /// The resident memory before the load, which does not scale with the input.
+    baseline: u64,
+    /// The sizes of the input and of the log that follows it, and the bytes read from both so far.
     input: Cell<u64>,
+    log: Cell<u64>,
     consumed: Cell<u64>,
     measure_at: Cell<u64>,
     shortage: Cell<Option<Shortage>>,
@@ -73,10 +95,12 @@ impl Allowance {
         Self::within(Cgroup::find(), input_bytes)
     }
 
-    const fn within(cgroup: Option<Cgroup>, input_bytes: u64) -> Self {
+    fn within(cgroup: Option<Cgroup>, input_bytes: u64) -> Self {
         Self {
+            baseline: cgroup.as_ref().and_then(|_| system::resident()).unwrap_or(0),
             cgroup,
             input: Cell::new(input_bytes),
+            log: Cell::new(0),
             consumed: Cell::new(0),
             measure_at: Cell::new(MIN_STEP_BYTES),
             shortage: Cell::new(None),
@@ -86,8 +110,15 @@ impl Allowance {
     /// Starts another load.
     pub(crate) fn restart(&self, input_bytes: u64) {
         self.input.set(input_bytes);
+        self.log.set(0);
         self.consumed.set(0);
         self.measure_at.set(MIN_STEP_BYTES);
+    }
+
+    /// Announces log entries to replay after a full backup. They count only towards the worst-case estimate, because
+    /// compactions in the log can free as much memory as its writes take.
+    pub(crate) fn expect_log(&self, bytes: u64) {
+        self.log.set(bytes);
     }
 
     /// Call this before `bytes` of the input become a part of the store.
@@ -144,9 +175,18 @@ impl Allowance {
             system::disable_huge_pages();
         }
         left.checked_sub(own + bytes).ok_or_else(|| {
-            let remaining = self.input.get().saturating_sub(self.consumed.get());
-            Shortage { needed: extrapolate(own, self.consumed.get(), remaining) + bytes, left, reserve }
+            let (needed, log_growth) = self.estimate(own);
+            Shortage { needed: needed + bytes, log_growth, left, reserve }
         })
+    }
+
+    /// Extrapolates from the current `resident` memory. Returns the total for the input, and the most that the log adds.
+    fn estimate(&self, resident: u64) -> (u64, u64) {
+        let consumed = self.consumed.get();
+        let used = resident.saturating_sub(self.baseline);
+        let after = |total: u64| self.baseline + extrapolate(used, consumed, total.saturating_sub(consumed));
+        let needed = after(self.input.get());
+        (needed, after(self.input.get() + self.log.get()) - needed)
     }
 
     /// Fails if the load has stopped for lack of memory. Its own error then says nothing about the input.
@@ -178,6 +218,26 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn a_shortage_always_asks_for_more_than_is_left() {
+        for (estimate, shown) in [(20, 79), (35, 79), (36, 79), (100, 136)] {
+            let shortage =
+                Shortage { needed: estimate * MIB, log_growth: 0, left: 35 * MIB, reserve: 36 * MIB };
+            let expected = format!("needs about {shown} MiB of memory, but its container has 71 MiB left");
+            assert!(shortage.to_string().contains(&expected), "{shortage}");
+        }
+    }
+
+    #[test]
+    fn neither_the_log_nor_the_idle_process_inflates_the_estimate() {
+        let allowance = Allowance { baseline: 10 * MIB, ..Allowance::within(None, 45 * MIB) };
+        allowance.expect_log(200 * MIB);
+        allowance.consume(20 * MIB).unwrap();
+        let (needed, log_growth) = allowance.estimate(35 * MIB);
+        let message = Shortage { needed, log_growth, left: 34 * MIB, reserve: 36 * MIB }.to_string();
+        assert!(message.contains("needs about 102 MiB of memory (up to 352 MiB if"), "{message}");
+    }
 
     #[test]
     fn a_load_stops_when_its_container_fills_and_names_the_memory_for_the_whole_input() {
