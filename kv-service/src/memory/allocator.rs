@@ -12,9 +12,8 @@ use std::time::{Duration, Instant};
 use mimalloc::sys::mi_option_arena_purge_immediate_size as IMMEDIATE_PURGE_SIZE;
 use tokio::runtime::Builder;
 
-use super::pressure::Reading;
+use super::plan::MemoryPlan;
 use super::system;
-use crate::limits::affordable_workers;
 
 /// The smallest page of the allocator.
 const PAGE_KIBIBYTES: c_long = 64;
@@ -45,17 +44,16 @@ impl Allocator {
         Self { has_huge_pages: true, purges_at_once: false, usual_purge_kibibytes }
     }
 
-    pub(super) fn follow(&mut self, reading: &Reading) {
-        if self.has_huge_pages && reading.spare() < system::HUGE_PAGE_BYTES.cast_signed() {
+    pub(super) fn follow(&mut self, plan: &MemoryPlan) {
+        if self.has_huge_pages && !plan.allows_huge_pages {
             self.has_huge_pages = false;
             system::disable_huge_pages();
         }
-        let must_purge = reading.is_under_pressure() || reading.workers > affordable_workers(reading.limit);
-        if must_purge == self.purges_at_once {
+        if plan.purges_at_once == self.purges_at_once {
             return;
         }
-        self.purges_at_once = must_purge;
-        if must_purge {
+        self.purges_at_once = plan.purges_at_once;
+        if plan.purges_at_once {
             mimalloc::option_set(IMMEDIATE_PURGE_SIZE, PAGE_KIBIBYTES);
             mimalloc::collect(true);
         } else {

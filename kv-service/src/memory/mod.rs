@@ -1,36 +1,40 @@
-//! Knows the limit and the real use of the memory of a node, and keeps the use below the limit.
+//! Keeps a node's memory use below its limit, so that the node slows down instead of being OOM-killed.
 //!
-//! History takes only a share of what the live data leaves of the [`ceiling`](Memory::ceiling), so a healthy node is not
-//! under pressure, and cuts and refuses nothing. Under pressure, it takes these steps in order:
+//! The [`ceiling`](Memory::ceiling) is the largest store that fits. History gets only a share of the space between the live
+//! data and the ceiling, so a healthy node restricts nothing. Under pressure, a node escalates in this order:
 //!
 //! | step | where |
 //! |---|---|
-//! | returns free memory, and moves values out of sparse pages | [`allocator`], [`reclaim`] |
-//! | delays long requests and answers, and ends the copies of slow readers | [`Clients`], `store::Copies` |
-//! | delays the writes that make the store larger | [`gate`] |
-//! | refuses, and then closes, connections that take the memory of the keys | [`monitor`] |
-//! | refuses these writes | [`Memory::refuses_writes`] |
-//! | stops applying, if the other members hold more than this one can | `store::footprint` |
+//! | return free memory to the kernel, and defragment the heap | [`allocator`], [`reclaim`] |
+//! | delay large requests and responses, and drop slow readers' copies of the store | [`Clients`], `store::Copies` |
+//! | delay writes that grow the store | [`gate`] |
+//! | refuse, then close, connections that use memory needed for keys | [`monitor`] |
+//! | refuse writes that grow the store | [`Memory::refuses_writes`] |
+//! | stop applying entries, if the cluster holds more data than this node can | `store::footprint` |
 //!
-//! [`pressure`] has the thresholds, [`monitor`] measures, and [`members`] adds the memory of the other voters.
-//! [`offline`] limits the commands that run beside a node.
+//! Two loops drive these steps. The [`monitor`] thread reacts within milliseconds: it compares a measurement with the
+//! [`watermarks`], derives a [`MemoryPlan`] and carries it out. The slower [`reclaim`] task frees what it can, and declares
+//! the node full or too small only if the shortage persists. [`members`] accounts for the other voters, and [`offline`]
+//! limits commands that share a node's container.
 //!
-//! Invariant (deterministic): memory decides only what the leader proposes, and when a node applies. The effect of an
-//! entry never depends on it.
+//! Invariant (deterministic): memory affects only what the leader proposes and when a node applies it, never the effect
+//! of an entry.
 
 mod allocator;
 mod gate;
 mod members;
 mod monitor;
 mod offline;
+mod plan;
 mod pressure;
 mod reclaim;
 pub(crate) mod system;
+mod watermarks;
 
 use std::fmt::Debug;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::thread::Thread;
 
@@ -43,6 +47,7 @@ use gate::Gate;
 pub(crate) use gate::Growth;
 pub(crate) use members::{Report, Reports};
 pub(crate) use offline::{Allowance, Shortage};
+use plan::{Connections, MemoryPlan};
 use pressure::Reading;
 pub(crate) use pressure::{allocated, can_serve, needed_limit};
 use system::{Cgroup, Charges};
@@ -118,11 +123,12 @@ pub(crate) struct Memory {
     clients: Arc<dyn Clients>,
     gate: Arc<Gate>,
     monitor: OnceLock<Thread>,
-    spare: AtomicI64,
+    /// The latest plan, or `None` before the first measurement. Ordinary writes never take this lock: they check `gate`
+    /// and the atomic flags below.
+    plan: RwLock<Option<MemoryPlan>>,
     /// What the cgroup is charged beside this process, as far as that reduces the limit.
     beside: RwLock<Charges>,
     has_data_on_tmpfs: bool,
-    admits_connections: AtomicBool,
     /// The estimated limit with which a node that is too small would serve.
     needed: AtomicU64,
     /// The size of the store that this node can hold, measured after it has freed what it can.
@@ -156,10 +162,9 @@ impl Memory {
             clients,
             gate: Arc::default(),
             monitor: OnceLock::new(),
-            spare: i64::MAX.into(),
+            plan: RwLock::default(),
             beside: RwLock::default(),
             has_data_on_tmpfs,
-            admits_connections: true.into(),
             needed: 0.into(),
             capacity: u64::MAX.into(),
             of_members: u64::MAX.into(),
@@ -211,13 +216,17 @@ impl Memory {
         large.map(|(_, name)| name).collect()
     }
 
+    fn plan(&self) -> Option<MemoryPlan> {
+        *self.plan.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn admits_connections(&self) -> bool {
-        self.admits_connections.load(Relaxed)
+        self.plan().is_none_or(|plan| plan.connections == Connections::Accept)
     }
 
     /// The memory that one more long answer may take.
     pub(crate) fn spare(&self) -> u64 {
-        self.spare.load(Relaxed).max(0).cast_unsigned()
+        self.plan().map_or(i64::MAX.cast_unsigned(), |plan| plan.spare)
     }
 
     /// Whether a deletion can need more memory than the node has. That is so only if the limit has fallen, or if an

@@ -7,6 +7,8 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use super::allocator::Allocator;
+use super::plan::{Connections, Demand, MemoryPlan};
+use super::pressure::MemoryLevel;
 use super::system::{Cgroup, Charges};
 use super::{Limit, Memory, system};
 
@@ -60,41 +62,48 @@ impl Memory {
 }
 
 impl Monitor {
-    /// Measures, and tells each part of the node what it may take. Returns the time until the next step.
+    /// Measures, plans and acts. Returns the time until the next step.
     fn step(&mut self, memory: &Memory) -> Duration {
         self.follow_limit(memory);
         self.follow_charges(memory);
-        let has_waiters = memory.gate.take_has_waiters();
-        let mut measured = None;
+        let has_waiting_writes = memory.gate.take_has_waiters();
+        let mut planned = None;
         memory.gate.refill(|| {
-            measured = memory.read();
-            measured.map_or(0, |reading| reading.for_writes(memory.of_members.load(Relaxed)))
+            let Some(reading) = memory.read() else { return 0 };
+            let demand = Demand {
+                cluster_ceiling: memory.of_members.load(Relaxed),
+                pinned_by_copies: memory.activity.copies.kept(),
+                has_waiting_writes,
+            };
+            let plan = MemoryPlan::new(&reading, demand);
+            planned = Some((reading, plan));
+            plan.for_writes
         });
-        // If the measurement fails, the earlier figures stay.
-        let Some(reading) = measured else { return MAX_PAUSE / 10 };
-        let copies = &memory.activity.copies;
-        copies.set_available(reading.for_copies(copies.kept()));
-        memory.activity.memory.set_free(reading.for_entries(copies.kept()));
-        memory.spare.store(reading.spare(), Relaxed);
-        memory.clients.limit_to(reading.for_clients(), reading.is_exhausted());
-        if has_waiters && reading.spare() < reading.headroom() / 8 {
+        // After a failed measurement, writes wait and the rest of the previous plan stays in force.
+        let Some((reading, plan)) = planned else { return MAX_PAUSE / 10 };
+        self.carry_out(memory, plan);
+        if has_waiting_writes {
+            return 2 * MIN_PAUSE;
+        }
+        let left = reading.limit.saturating_sub(reading.resident + reading.other_processes);
+        Duration::from_micros(left / MAX_BYTES_PER_MICROSECOND).clamp(2 * MIN_PAUSE, MAX_PAUSE)
+    }
+
+    fn carry_out(&mut self, memory: &Memory, plan: MemoryPlan) {
+        memory.activity.copies.set_available(plan.for_copies);
+        memory.activity.memory.set_free(plan.for_entries);
+        *memory.plan.write().unwrap_or_else(PoisonError::into_inner) = Some(plan);
+        memory.clients.limit_to(plan.for_clients, plan.level == MemoryLevel::Exhausted);
+        if plan.evicts_stalled_clients {
             memory.clients.release_hoarded();
         }
-        // The margin keeps the node from closing the connections that it has just accepted.
-        let margin = reading.headroom().cast_unsigned() / 8;
-        memory.admits_connections.store(reading.fits_connections(margin), Relaxed);
-        if reading.fits_connections(0) {
+        if plan.connections != Connections::Shed {
             self.relieved_at = Instant::now();
         } else if self.relieved_at.elapsed() >= CLOSE_PAUSE {
             memory.clients.close_some();
             self.relieved_at = Instant::now();
         }
-        self.allocator.follow(&reading);
-        if has_waiters {
-            return 2 * MIN_PAUSE;
-        }
-        let left = reading.limit.saturating_sub(reading.resident + reading.other_processes);
-        Duration::from_micros(left / MAX_BYTES_PER_MICROSECOND).clamp(2 * MIN_PAUSE, MAX_PAUSE)
+        self.allocator.follow(&plan);
     }
 
     fn follow_limit(&mut self, memory: &Memory) {

@@ -1,21 +1,13 @@
-//! Turns one measurement into the memory that each part of the node may take.
+//! Compares one memory measurement, a [`Reading`], with the [watermarks](super::watermarks), and estimates how much memory
+//! a store needs. Everything here is pure arithmetic.
 //!
-//! ```text
-//! 0                                               ├──────────────── headroom ────────────────┤ limit
-//! ├── store, connections ── reserves ─────────────┼── requests, copies ──┼─ entries ─┼ kernel ┤
-//!                                             for_store       1/2      spare   1/4  free  1/4
-//! ```
-//! The store grows until `for_store` is used up. Requests and copies of the store wait or end when `spare` is, and the
-//! node stops applying when `free` is. So each part yields before the next one must. The last quarter is for what no
-//! measurement shows: the binary's own pages, dirty page cache, and the growth between two measurements.
+//! A store's *size* is what the quota counts. Its memory use is larger, because of allocator overhead.
 
+use super::watermarks::{Watermarks, headroom, limit_for};
 use crate::limits::affordable_workers;
 use crate::store::Footprint;
 
 const MIB: u64 = 1 << 20;
-
-/// The part of the headroom that does not depend on the limit. Half of it serves the longest requests.
-const FIXED_HEADROOM_BYTES: u64 = 48 * MIB;
 
 /// The memory of a busy node without data. Only estimates use it.
 const BASE_BYTES: u64 = 32 * MIB;
@@ -54,15 +46,16 @@ pub(super) struct Reading {
     pub(super) store: Footprint,
 }
 
-/// A sixteenth of the limit is added because Raft's buffers and the allocator's gaps grow with it.
-const fn headroom(limit: u64) -> u64 {
-    let usual = FIXED_HEADROOM_BYTES + limit / 16;
-    if usual < limit / 2 { usual } else { limit / 2 }
-}
-
-/// The limit that leaves a whole [`headroom`] beside `used`.
-const fn limit_for(used: u64) -> u64 {
-    (used.saturating_add(FIXED_HEADROOM_BYTES) / 15).saturating_mul(16)
+/// How short of memory a node is. Each level includes the restrictions of those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum MemoryLevel {
+    Normal,
+    /// The node will soon have to delay clients unless it frees memory.
+    Pressure,
+    /// Stalled clients must give up their memory to waiting writes.
+    Scarce,
+    /// The node refuses client data that it cannot delay, and sheds connections.
+    Exhausted,
 }
 
 /// The most memory that this many bytes of a store take.
@@ -95,21 +88,46 @@ impl Reading {
         headroom(self.limit).cast_signed()
     }
 
-    pub(super) const fn free(&self) -> i64 {
-        self.limit.cast_signed() - self.headroom() / 4 - self.resident.cast_signed()
+    fn watermarks(&self) -> Watermarks {
+        Watermarks::new(self.limit)
     }
 
-    pub(super) const fn spare(&self) -> i64 {
-        // Nothing can delay a snapshot, so it needs its memory however long the log has become.
+    pub(super) fn level(&self) -> MemoryLevel {
+        let marks = self.watermarks();
+        if self.resident.cast_signed() > marks.exhausted {
+            MemoryLevel::Exhausted
+        } else if self.committed() > marks.copies {
+            MemoryLevel::Scarce
+        } else if self.committed() > marks.store || self.long_lived() > marks.pressure {
+            MemoryLevel::Pressure
+        } else {
+            MemoryLevel::Normal
+        }
+    }
+
+    /// The memory left before the node stops applying entries.
+    pub(super) fn free(&self) -> i64 {
+        self.watermarks().entries - self.resident.cast_signed()
+    }
+
+    /// The memory left before large requests must wait.
+    pub(super) fn spare(&self) -> i64 {
+        self.watermarks().requests - self.committed()
+    }
+
+    /// Resident memory, plus the reserves for deleting all keys and for the next snapshot on tmpfs.
+    const fn committed(&self) -> i64 {
+        // A snapshot cannot be delayed, so it needs its memory however long the log has become.
         let next_snapshot = if self.has_data_on_tmpfs { self.store.size() } else { 0 };
-        self.free() - self.headroom() / 4 - (self.store.deletion + next_snapshot).cast_signed()
+        (self.resident + self.store.deletion + next_snapshot).cast_signed()
     }
 
-    /// Connections and threads take up to half of the memory for requests before they take any from the store.
-    fn for_store(&self) -> i64 {
+    /// The memory that limits the store's growth. It excludes what the headroom pays for: running requests, and up to a
+    /// quarter of the headroom for connections and threads.
+    fn long_lived(&self) -> i64 {
         let threads = self.workers.saturating_sub(affordable_workers(self.limit)) as u64 * WORKER_BYTES;
         let in_headroom = self.transient + (self.connections + threads).min(headroom(self.limit) / 4);
-        self.spare() - self.headroom() / 2 + in_headroom.cast_signed() - self.file_reserve().cast_signed()
+        self.committed() - in_headroom.cast_signed() + self.file_reserve().cast_signed()
     }
 
     /// What the data directory can add besides the next snapshot. Even an empty store has a log of an eighth of the limit.
@@ -134,7 +152,8 @@ impl Reading {
         if self.has_data_on_tmpfs {
             percent += 100 * COPIES_ON_DISK;
         }
-        size.saturating_add_signed(self.for_store() / percent.cast_signed() * 100)
+        let available = self.watermarks().store - self.long_lived();
+        size.saturating_add_signed(available / percent.cast_signed() * 100)
     }
 
     /// The limit with which a node that has stopped after `loaded` bytes gets through `remaining` more.
@@ -142,9 +161,8 @@ impl Reading {
         limit_for(extrapolate(self.resident + self.store.deletion, loaded, remaining))
     }
 
-    /// Whether the node must soon delay clients, unless it frees memory.
     pub(super) fn is_under_pressure(&self) -> bool {
-        self.for_store().min(self.spare()) < self.headroom() / 2
+        self.level() >= MemoryLevel::Pressure
     }
 
     /// The memory that the size of the store does not explain.
@@ -166,29 +184,26 @@ impl Reading {
         !self.is_exhausted() && (are_few || self.capacity() > self.store.live + growth)
     }
 
-    /// Whether the node refuses the bytes of clients that it cannot delay.
-    pub(super) const fn is_exhausted(&self) -> bool {
-        self.free() < self.headroom() / 8
+    fn is_exhausted(&self) -> bool {
+        self.level() == MemoryLevel::Exhausted
     }
 
-    /// The memory that entries may take, if the copies of the store keep `kept` bytes. Such copies end soon, so entries
-    /// wait for that before the memory is exhausted.
-    ///
-    /// A store with much history borrows half of the kernel's part. Entries apply in order, so it must get through the
-    /// earlier ones to reach the compaction that repays the loan.
-    pub(super) const fn for_entries(&self, kept: u64) -> i64 {
-        if kept.cast_signed() > self.headroom() / 8 {
-            self.free() - self.headroom() * 3 / 16
+    /// The memory available for applying entries, while copies of the store pin `pinned` bytes.
+    pub(super) fn for_entries(&self, pinned: u64) -> i64 {
+        let marks = self.watermarks();
+        let watermark = if pinned.cast_signed() > self.headroom() / 8 {
+            marks.entries_with_copies
         } else if self.store.history.cast_signed() > self.headroom() / 2 {
-            self.free() + self.headroom() / 8
+            marks.entries_with_history
         } else {
-            self.free()
-        }
+            marks.entries
+        };
+        watermark - self.resident.cast_signed()
     }
 
-    /// What the copies of the store may keep, if they keep `kept` bytes now. They end before writes stand still.
-    pub(super) fn for_copies(&self, kept: u64) -> u64 {
-        kept.saturating_add_signed(self.spare() - self.headroom() / 8).max(MIB)
+    /// The total that copies of the store may pin, including the `pinned` bytes that they hold now.
+    pub(super) fn for_copies(&self, pinned: u64) -> u64 {
+        pinned.saturating_add_signed(self.watermarks().copies - self.committed()).max(MIB)
     }
 
     /// The bytes by which further writes may make the store larger, if its size may reach `ceiling`.
