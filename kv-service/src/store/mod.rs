@@ -1,29 +1,45 @@
-//! The state machine: an ordered map of all keys, and the sessions of the clients.
+//! The replicated state machine: an in-memory key-value store with multi-version concurrency control (MVCC).
 //!
-//! * **Revisions.** An empty store has revision 1. Each command that changes keys increases the
-//!   revision by 1. The new revision becomes the `mod_revision` of all keys that the command
-//!   changed. Commands that change no key do not change the revision.
-//! * **History.** Clients can read the keys at every earlier revision, until a command compacts the
-//!   history.
-//! * **Sessions.** A command with a session tag is applied only once, even if the log contains
-//!   several copies of it. The store answers each copy with the reply to the first one.
-//!   `[Ongaro §6.3]`
-//! * **Cluster time.** The cluster time is the greatest timestamp of all applied entries, so it never
-//!   decreases.
-//! * **State hash.** The store updates the hash with each change, in constant time. The store also
-//!   saves the hash at every log index that is a multiple of [`CHECKPOINT_INTERVAL`]. If two nodes
-//!   have different hashes at the same index, their states have diverged.
+//! # MVCC by example
 //!
-//! Invariant (deterministic): the state, the replies and the snapshots depend only on the entries,
-//! and not on the batches in which they were applied. Only a reply for which no client waits can lack its long results.
+//! A write never changes a value in place. It creates a new *version* of the key, whose `mod_revision` is the store's next
+//! *revision*. An empty store is at revision 1, and each command that changes keys adds 1, however many keys it changes.
+//! A delete creates a *tombstone*, a version without a value.
 //!
-//! Invariant (memory of its own): the store copies all data that it keeps, and never refers to the memory of
-//! a log block (a batch of entries). So the node can always remove log blocks from memory.
+//! ```text
+//! revision   command     key a   key b       a read at this revision sees
+//!    2       put a=x     x                   a=x
+//!    3       put b=y             y           a=x b=y
+//!    4       put a=z     z                   a=z b=y
+//!    5       delete b            tombstone   a=z
+//! ```
+//! One B+ tree holds the current versions (`a=z`), and another the tombstones (`b`). The *history* lists the four changes
+//! in order, each with the version that it replaced.
 //!
-//! An entry without a valid command gets the reply [`Outcome::Malformed`] and changes nothing. If
-//! an entry contains a version, kind or flag that this program does not know, the node stops. If
-//! the node ignored such an entry, and a node with a newer program applied it, their states would
-//! diverge.
+//! * A **read** of the current state needs only the first tree. A read of `b` at revision 3 finds the tombstone, follows the
+//!   key's history back to its first change after 3, which is the delete, and returns the version that it replaced: `y`.
+//! * A **watch** reads the history forwards. From revision 4, it reports `put a=z` and then `delete b`.
+//! * A **compaction** at revision 4 discards changes 2 and 3, so reads and watches at those revisions fail as "compacted".
+//!   A read at 4 still sees `b=y`, which change 5 holds. That value and the tombstone are freed after a compaction beyond 5.
+//!   (`keys/compaction.rs` explains how watches differ after automatic compactions and in cluster version 1.)
+//!
+//! Commands apply one at a time, so writes never conflict. The trees and the history are copy-on-write: a snapshot or a
+//! large read clones the store in constant time and runs on another thread.
+//!
+//! # Replication
+//!
+//! * **Sessions.** A command with a session tag is applied once. Duplicates in the log get the first reply. `[Ongaro §6.3]`
+//! * **Cluster time** is the greatest timestamp of all applied entries, so it never decreases.
+//! * **State hash.** Each change updates the hash in constant time, and the store saves it at every multiple of
+//!   [`CHECKPOINT_INTERVAL`]. Two nodes with different hashes at the same log index have diverged.
+//!
+//! Invariant (deterministic): the state, the replies and the snapshots depend only on the entries, not on how they were
+//! batched. The one exception is that a reply may omit large results if no client is waiting for it.
+//!
+//! Invariant (memory of its own): the store copies all data that it keeps, so the node can always free a log block.
+//!
+//! An entry without a valid command changes nothing and gets the reply [`Outcome::Malformed`]. An unknown version, kind or
+//! flag stops the node instead, because skipping an entry that newer binaries apply would make the nodes diverge.
 
 mod access;
 mod activity;

@@ -28,6 +28,24 @@ fn changes(store: &Store, key: &[u8], revision: u64) -> Option<u32> {
 }
 
 #[test]
+fn the_mvcc_example_in_the_module_documentation_holds() {
+    let mut store = store_of_version_2();
+    for command in [put(b"a", b"x"), put(b"b", b"y"), put(b"a", b"z"), one(Operation::delete(b"b"))] {
+        apply(&mut store, &command);
+    }
+    let values = |store: &Store, revision| -> String {
+        let found = [b"a", b"b"].into_iter().filter_map(|key| store.get_at(key, revision));
+        found.map(|found| char::from(found.value[0])).collect()
+    };
+    assert_eq!([2, 3, 4, 5].map(|revision| values(&store, revision)), ["x", "xy", "zy", "z"]);
+    assert_eq!(apply(&mut store, &Command::Compact { revision: 4 }), Outcome::Done);
+    assert_eq!(store.stats().oldest_revision, 4);
+    assert_eq!(values(&store, 4), "zy");
+    assert_eq!([changes(&store, b"a", 4), changes(&store, b"b", 4)], [Some(1), Some(1)]);
+    assert_eq!(changes(&store, b"a", 3), None);
+}
+
+#[test]
 fn a_compaction_keeps_the_deletion_of_its_own_revision_from_version_2_on() {
     for (mut store, expected) in [(Store::new(), None), (store_of_version_2(), Some(1))] {
         apply(&mut store, &put(b"a", b"1"));
