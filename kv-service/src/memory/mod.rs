@@ -75,9 +75,9 @@ pub(crate) enum Limit {
 impl Limit {
     pub(crate) const fn bytes(self) -> u64 {
         // The thresholds are signed.
-        const MOST: u64 = 1 << 56;
+        const MAX_BYTES: u64 = 1 << 56;
         let (Self::Given(bytes) | Self::OfSystem(bytes)) = self;
-        if bytes < MOST { bytes } else { MOST }
+        if bytes < MAX_BYTES { bytes } else { MAX_BYTES }
     }
 
     /// Whether the files in `dir` take their memory from this limit: they are on tmpfs, and the cgroup has less memory
@@ -134,7 +134,7 @@ pub(crate) struct Memory {
     /// The size of the store that this node can hold, measured after it has freed what it can.
     capacity: AtomicU64,
     /// The size that the voters allow, while this node leads.
-    of_members: AtomicU64,
+    cluster_ceiling: AtomicU64,
     is_under_pressure: AtomicBool,
     is_full: AtomicBool,
     /// Whether this node leads, and knows that no other member would do better.
@@ -167,7 +167,7 @@ impl Memory {
             has_data_on_tmpfs,
             needed: 0.into(),
             capacity: u64::MAX.into(),
-            of_members: u64::MAX.into(),
+            cluster_ceiling: u64::MAX.into(),
             is_under_pressure: false.into(),
             is_full: false.into(),
             decides: false.into(),
@@ -237,7 +237,7 @@ impl Memory {
 
     /// The size that the store may reach with its history, as the quota counts it.
     pub(crate) fn ceiling(&self) -> u64 {
-        self.capacity.load(Relaxed).min(self.of_members.load(Relaxed))
+        self.capacity.load(Relaxed).min(self.cluster_ceiling.load(Relaxed))
     }
 
     /// Whether the keys alone reach the ceiling. Writes then wait, or are refused.
@@ -285,7 +285,7 @@ impl Memory {
 
     /// Sets the [ceiling of the voters](Reports::ceiling), and whether this node refuses writes at it.
     pub(crate) fn follow_members(&self, ceiling: u64, decides: bool) {
-        self.of_members.store(ceiling, Relaxed);
+        self.cluster_ceiling.store(ceiling, Relaxed);
         self.decides.store(decides, Relaxed);
     }
 

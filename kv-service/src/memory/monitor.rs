@@ -71,7 +71,7 @@ impl Monitor {
         memory.gate.refill(|| {
             let Some(reading) = memory.read() else { return 0 };
             let demand = Demand {
-                cluster_ceiling: memory.of_members.load(Relaxed),
+                cluster_ceiling: memory.cluster_ceiling.load(Relaxed),
                 pinned_by_copies: memory.activity.copies.kept(),
                 has_waiting_writes,
             };

@@ -87,13 +87,13 @@ impl Memory {
         self.move_values(node, 0).await
     }
 
-    /// Moves values only if the sparse pages have at least `least_gain` bytes free.
-    async fn move_values(&self, node: &NodeHandle<Store>, least_gain: u64) -> Option<()> {
+    /// Moves values only if the sparse pages have at least `min_gain` bytes free.
+    async fn move_values(&self, node: &NodeHandle<Store>, min_gain: u64) -> Option<()> {
         let _alone = self.defragmenting.lock().await;
         release_compacted(node).await;
         let store = node.read(Consistency::Serializable, Store::clone).await.ok()?;
         let plan = spawn_blocking(move || store.plan_relocation()).await.ok()?;
-        if plan.gap_bytes >= least_gain {
+        if plan.gap_bytes >= min_gain {
             self.carry_out(node, plan).await?;
         } else {
             spawn_blocking(move || drop(plan)).await.ok()?;
@@ -161,11 +161,11 @@ impl Rounds {
         }
         // A moved value would exist twice while a copy has it.
         if copies.is_empty()
-            && let Some(least_gain) = self.least_gain(copies.freed(), &reading)
+            && let Some(min_gain) = self.min_gain(copies.freed(), &reading)
         {
             let began = Instant::now();
             self.defragmented_freed = copies.freed();
-            memory.move_values(node, least_gain).await;
+            memory.move_values(node, min_gain).await;
             self.defragmentation_time = began.elapsed();
             self.defragmented_at = Instant::now();
             reading = memory.read()?;
@@ -186,7 +186,7 @@ impl Rounds {
 
     /// If the node should look for sparse pages now, returns the gain for which it moves values. Only freed data makes
     /// pages sparse. A search takes at most a fiftieth of the time, or more as the pressure grows.
-    fn least_gain(&self, freed: u64, reading: &Reading) -> Option<u64> {
+    fn min_gain(&self, freed: u64, reading: &Reading) -> Option<u64> {
         let size = reading.store.size();
         let (gain, rest) = if reading.capacity() <= reading.store.live || reading.free() < 0 {
             (size / 64, Duration::ZERO)

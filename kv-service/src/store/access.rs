@@ -99,10 +99,10 @@ impl Access {
         user.roles.iter().map(|role| 1 + self.roles.get(role).map_or(0, Vec::len) as u64).sum()
     }
 
-    /// Returns the number of users, roles, grants and permissions. The count can stop when it has reached `most`.
-    pub(super) fn size(&self, most: usize) -> u64 {
+    /// Returns the number of users, roles, grants and permissions. The count can stop when it has reached `max`.
+    pub(super) fn size(&self, max: usize) -> u64 {
         let parts = self.users.values().map(|user| user.roles.len()).chain(self.roles.values().map(Vec::len));
-        parts.take(most).map(|parts| 1 + parts as u64).sum()
+        parts.take(max).map(|parts| 1 + parts as u64).sum()
     }
 
     /// Replaces the secret, so that the tokens of another cluster are not valid in this one.

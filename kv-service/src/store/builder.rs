@@ -10,7 +10,7 @@ use super::state::State;
 use super::{Access, Lease, Loaded, VERSION_3};
 
 /// Clients of etcd store revisions as `i64`.
-const HIGHEST_REVISION: u64 = i64::MAX as u64;
+const MAX_REVISION: u64 = i64::MAX as u64;
 
 /// Takes the changes in the order in which they were made. Equal input gives equal stores.
 pub(crate) struct Builder {
@@ -39,7 +39,7 @@ impl Builder {
     /// `compacted` is the revision of the last compaction, or 0.
     pub(crate) fn new(compacted: u64, keep: Keep) -> Self {
         let mut state = State { cluster_version: VERSION_3, ..State::default() };
-        if let oldest @ 2.. = compacted.min(HIGHEST_REVISION) {
+        if let oldest @ 2.. = compacted.min(MAX_REVISION) {
             state.keys = Keys::starting_at(oldest - 1);
             state.keys.compact_before(oldest);
         }

@@ -214,7 +214,7 @@ fn range_visits(keys: &Keys, query: &RangeQuery, limit: Option<u64>) -> u64 {
 struct Estimate<'a> {
     keys: &'a Keys,
     /// The estimate stops at this number of visits.
-    most: u64,
+    max: u64,
     /// Whether nothing changes before the reads. Otherwise the keys within the limit of a range are unknown.
     only_reads: bool,
     /// See [`Access::check_steps`](super::Access::check_steps).
@@ -227,10 +227,10 @@ struct Estimate<'a> {
 }
 
 impl<'a> Estimate<'a> {
-    const fn new(keys: &'a Keys, most: u64) -> Self {
+    const fn new(keys: &'a Keys, max: u64) -> Self {
         Self {
             keys,
-            most,
+            max,
             only_reads: false,
             check_steps: 0,
             visits: 0,
@@ -245,7 +245,7 @@ impl<'a> Estimate<'a> {
     }
 
     const fn has_stopped(&self) -> bool {
-        self.visits >= self.most
+        self.visits >= self.max
     }
 
     const fn counts_hashes(&self) -> bool {

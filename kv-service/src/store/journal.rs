@@ -125,7 +125,7 @@ pub(crate) struct Dropped;
 pub(crate) struct Journal {
     segments: Arc<Mutex<Segments>>,
     clock: WallClock,
-    most_bytes: usize,
+    max_bytes: usize,
 }
 
 /// Invariant: the segments follow `start` and each other without a gap, and `open` comes last.
@@ -146,7 +146,7 @@ struct Segments {
 }
 
 impl Segments {
-    fn close(&mut self, most_bytes: usize) {
+    fn close(&mut self, max_bytes: usize) {
         let Some(Segment { first, last, revision, cluster_version, records, hash }) = self.open.take() else {
             return;
         };
@@ -154,7 +154,7 @@ impl Segments {
         let segment = Segment { first, last, revision, cluster_version, records: records.into(), hash };
         self.closed.push_back((segment, bytes));
         self.closed_bytes += bytes;
-        while self.closed_bytes > most_bytes
+        while self.closed_bytes > max_bytes
             && self.closed.len() > 1
             && let Some((dropped, bytes)) = self.closed.pop_front()
         {
@@ -166,11 +166,11 @@ impl Segments {
 
 impl Journal {
     pub(crate) fn new(clock: WallClock) -> Self {
-        Self { segments: Arc::default(), clock, most_bytes: MAX_JOURNAL_BYTES }
+        Self { segments: Arc::default(), clock, max_bytes: MAX_JOURNAL_BYTES }
     }
 
-    pub(crate) fn limited_to(self, most_bytes: usize) -> Self {
-        Self { most_bytes, ..self }
+    pub(crate) fn limited_to(self, max_bytes: usize) -> Self {
+        Self { max_bytes, ..self }
     }
 
     pub(crate) const fn clock(&self) -> &WallClock {
@@ -232,7 +232,7 @@ impl Journal {
             hash: LazyHash::of(state),
         });
         if is_full {
-            segments.close(self.most_bytes);
+            segments.close(self.max_bytes);
         }
     }
 
@@ -281,7 +281,7 @@ impl Journal {
             return Ok(None);
         }
         if segments.open.as_ref().is_some_and(|open| open.first <= index) {
-            segments.close(self.most_bytes);
+            segments.close(self.max_bytes);
         }
         let at = segments.closed.partition_point(|(segment, _)| segment.last < index);
         let found = segments.closed.get(at).filter(|(segment, _)| segment.first <= index);

@@ -158,16 +158,16 @@ impl Keys {
     }
 
     /// Returns the number of keys that [`range`](Self::range) returns, or `None` if the count needs
-    /// `most` steps or more. A count takes O(log n) at the newest revision. At an earlier revision,
+    /// `max` steps or more. A count takes O(log n) at the newest revision. At an earlier revision,
     /// it visits the later changes or the keys of the range, whichever are fewer.
-    pub(super) fn count(&self, range: KeyRange<'_>, after: &[u8], revision: u64, most: usize) -> Option<u64> {
+    pub(super) fn count(&self, range: KeyRange<'_>, after: &[u8], revision: u64, max: usize) -> Option<u64> {
         let bounds = bounds(range, after);
         let live = self.live.count(bounds);
         if revision == 0 {
             return Some(live as u64);
         }
         let (keys, changes) = (live + self.gone.count(bounds), self.changes.count_after(revision));
-        if keys.min(changes) >= most {
+        if keys.min(changes) >= max {
             return None;
         }
         if keys <= changes {
@@ -325,10 +325,10 @@ impl Keys {
         self.live.descending((Bound::Unbounded, Bound::Unbounded)).next().map(Version::key)
     }
 
-    /// Removes at most `most` compacted changes from memory. Returns their estimated memory, and the part of it that was
+    /// Removes at most `max` compacted changes from memory. Returns their estimated memory, and the part of it that was
     /// current at one of the revisions `copied`.
-    pub(super) fn release(&mut self, most: usize, copied: RangeInclusive<u64>) -> (u64, u64) {
-        self.changes.release(most, copied, |Change { new, .. }| {
+    pub(super) fn release(&mut self, max: usize, copied: RangeInclusive<u64>) -> (u64, u64) {
+        self.changes.release(max, copied, |Change { new, .. }| {
             if new.is_tombstone() && self.gone.get(new.key()).map(Version::revision) == Some(new.revision()) {
                 self.gone.remove(new.key());
             }

@@ -78,11 +78,11 @@ pub(crate) struct Length {
 }
 
 impl Length {
-    /// The list ends after the record that exceeds `most` bytes.
-    pub(super) fn of<'a>(records: impl IntoIterator<Item = KeyValue<'a>>, most: usize) -> Self {
+    /// The list ends after the record that exceeds `max` bytes.
+    pub(super) fn of<'a>(records: impl IntoIterator<Item = KeyValue<'a>>, max: usize) -> Self {
         let mut length = Self::default();
         for record in records {
-            if length.bytes > most {
+            if length.bytes > max {
                 break;
             }
             length.bytes += record.encoded_len();
@@ -143,8 +143,8 @@ impl Store {
     /// Like [`range`](Self::range), for a page of at most `bytes`. If the read `is_quick`, it has the limit of
     /// [`quick_range`](Self::quick_range).
     pub(crate) fn short_range(&self, query: &RangeQuery, bytes: usize, is_quick: bool) -> Option<Page> {
-        let most = if is_quick { QUICK_KEYS } else { usize::MAX };
-        self.state.keys.page_within(query, most, PageSize { bytes, capacity: bytes, ..PAGE })
+        let max = if is_quick { QUICK_KEYS } else { usize::MAX };
+        self.state.keys.page_within(query, max, PageSize { bytes, capacity: bytes, ..PAGE })
     }
 
     /// Returns the keys of a query in the requested order. Ignores `query.limit` and the size
@@ -205,13 +205,13 @@ impl Keys {
         Length::of(self.first_in_order(query, limit).into_iter().map(|version| record(version, query)), bytes)
     }
 
-    /// Reads one page. Returns `None` if the query must visit `most` keys or more.
-    fn page_within(&self, query: &RangeQuery, most: usize, size: PageSize) -> Option<Page> {
+    /// Reads one page. Returns `None` if the query must visit `max` keys or more.
+    fn page_within(&self, query: &RangeQuery, max: usize, size: PageSize) -> Option<Page> {
         let range = range_of(query);
         let after = if query.order == Order::default() { &query.after[..] } else { &[] };
-        let total = if query.total { self.count(range, after, query.revision, most)? } else { 0 };
+        let total = if query.total { self.count(range, after, query.revision, max)? } else { 0 };
         let page = if query.order.by == SortBy::Key {
-            let left = Cell::new(most);
+            let left = Cell::new(max);
             let may_visit = |_: &Option<&Version>| {
                 left.set(left.get().saturating_sub(1));
                 left.get() > 0
@@ -221,7 +221,7 @@ impl Keys {
             fill(matching, query, size).filter(|_| left.get() > 0)
         } else {
             let (live, gone) = self.count_visited(range, query.revision);
-            if live + gone >= most as u64 {
+            if live + gone >= max as u64 {
                 return None;
             }
             let count = (size.limit(query) as usize).saturating_add(1);

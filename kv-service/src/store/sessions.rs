@@ -107,9 +107,9 @@ impl Sessions {
         Outcome::SessionOpened { session: id }
     }
 
-    /// Removes the session that was idle for the longest time, if at least `most` sessions are open.
-    pub(super) fn evict_at(&mut self, most: u64) {
-        if self.len() >= most
+    /// Removes the session that was idle for the longest time, if at least `max` sessions are open.
+    pub(super) fn evict_at(&mut self, max: u64) {
+        if self.len() >= max
             && let Some(idlest) = self.idlest()
         {
             self.remove(idlest);

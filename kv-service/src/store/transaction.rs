@@ -39,7 +39,7 @@ pub(super) enum LongResults {
 }
 
 impl LongResults {
-    const fn most_bytes(self) -> usize {
+    const fn max_bytes(self) -> usize {
         if let Self::Whole(bytes) = self { bytes } else { MAX_RESULT_BYTES }
     }
 }
@@ -62,7 +62,7 @@ impl Rules<'_> {
         Self { long, is_wide: false, is_version_3: false, built_bytes: usize::MAX, is_wanted: &|| true }
     }
 
-    const fn most_copied(&self) -> u64 {
+    const fn max_copied(&self) -> u64 {
         match self.long {
             LongResults::Whole(bytes) if self.is_version_3 => bytes as u64,
             _ => MAX_COPIED_BYTES,
@@ -89,7 +89,7 @@ pub(super) fn run(
     let (mut steps, long, mut copied) = (Plan::new(), rules.long, 0);
     let succeeded = plan(keys, transaction, rules, &mut steps);
     let mut check = |keys: &Keys, operation: &Operation<'_>| {
-        failure(keys, operation).or_else(|| excess(keys, operation, &mut copied, rules.most_copied()))
+        failure(keys, operation).or_else(|| excess(keys, operation, &mut copied, rules.max_copied()))
     };
     let failure = match rules.is_wide {
         true => failure_as_in_etcd(keys, &steps),
@@ -106,7 +106,7 @@ pub(super) fn run(
     let before =
         (rules.is_wide || long != LongResults::Dropped && may_be_long(keys, &steps)).then(|| keys.clone());
     let mut draft = keys.draft();
-    let mut results = ResultWriter::with_limit(long.most_bytes()).keeping(rules.built_bytes);
+    let mut results = ResultWriter::with_limit(long.max_bytes()).keeping(rules.built_bytes);
     draft.keeps_order = rules.is_version_3;
     for step in &steps {
         match step {
@@ -134,7 +134,7 @@ pub(super) fn run(
     {
         *keys = before;
         let outcome =
-            Outcome::CopiesTooMuch { bytes: results.length() as u64, most: long.most_bytes() as u64 };
+            Outcome::CopiesTooMuch { bytes: results.length() as u64, most: long.max_bytes() as u64 };
         return (outcome, Vec::new());
     }
     activity.count(transaction.compare.len(), operations(&steps));

@@ -37,9 +37,9 @@ impl Store {
         self.state.keys.count_compacted() > 0
     }
 
-    pub(super) fn release(&mut self, most: usize) {
+    pub(super) fn release(&mut self, max: usize) {
         let Activity { copies, memory, .. } = &*self.state.activity;
-        let freed = self.state.keys.release(most, copies.revisions());
+        let freed = self.state.keys.release(max, copies.revisions());
         copies.add_freed(freed, self.state.keys.footprint().history);
         memory.publish(&self.state.keys);
     }

@@ -2,7 +2,7 @@
 //!
 //! The node compares the system clock with two others: the elapsed time of its process, and the clock of the backup's
 //! target. While one of them contradicts the system clock, the node gives no time. A restore then fails for those
-//! seconds, instead of choosing a wrong state. A difference that lasts for [`LASTING`] becomes the new normal.
+//! seconds, instead of choosing a wrong state. A difference that lasts for [`ACCEPT_AFTER`] becomes the new normal.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,7 +18,7 @@ pub(crate) const TOLERANCE_MS: u64 = 2000;
 const STEP_MS: u64 = 500;
 
 /// The time after which the node accepts a step, or a difference to the target.
-const LASTING: Duration = Duration::from_secs(60);
+const ACCEPT_AFTER: Duration = Duration::from_secs(60);
 
 /// Returns milliseconds since 1970.
 pub(crate) type SystemClock = Arc<dyn Fn() -> u64 + Send + Sync>;
@@ -145,7 +145,7 @@ impl WallClock {
 impl State {
     fn follow(&mut self, offset: i64, now: Time) {
         let is_near = |other: i64| offset.abs_diff(other) <= STEP_MS;
-        let has_lasted = |since: Time| now.saturating_since(since) >= LASTING;
+        let has_lasted = |since: Time| now.saturating_since(since) >= ACCEPT_AFTER;
         match self.step {
             _ if is_near(self.offset) => {
                 self.offset = offset;
@@ -203,7 +203,7 @@ mod tests {
 
         start.store(0, Ordering::Relaxed);
         assert_eq!(clock.now_ms(), None);
-        advance(LASTING).await;
+        advance(ACCEPT_AFTER).await;
         assert_eq!(clock.now_ms(), Some(60_000));
     }
 
@@ -236,7 +236,7 @@ mod tests {
         known.compare(false, true);
         new.compare(false, false);
         assert_eq!([&new, &known, &running].map(WallClock::now_ms), [None, Some(HOUR), Some(HOUR)]);
-        advance(LASTING).await;
+        advance(ACCEPT_AFTER).await;
         assert_eq!([&new, &known, &running].map(WallClock::is_skewed), [true, true, false]);
     }
 }

@@ -121,10 +121,10 @@ impl Inbox {
         }
     }
 
-    /// Removes the oldest labels, at most `most`.
-    pub(crate) fn take(&self, most: usize) -> Vec<i64> {
+    /// Removes the oldest labels, at most `max`.
+    pub(crate) fn take(&self, max: usize) -> Vec<i64> {
         let mut labels = self.labels();
-        let count = most.min(labels.len());
+        let count = max.min(labels.len());
         labels.drain(..count).collect()
     }
 }

@@ -299,14 +299,14 @@ impl History {
         self.oldest = revision;
     }
 
-    /// Removes at most `most` compacted changes from memory, and passes each of them to `released`.
+    /// Removes at most `max` compacted changes from memory, and passes each of them to `released`.
     pub(super) fn release(
         &mut self,
-        most: usize,
+        max: usize,
         copied: RangeInclusive<u64>,
         mut released: impl FnMut(Change),
     ) -> (u64, u64) {
-        let positions = (self.changes.start()..self.end_of(self.oldest)).take(most);
+        let positions = (self.changes.start()..self.end_of(self.oldest)).take(max);
         // The versions are rarely in the processor's cache. Summing their sizes in a separate pass
         // lets the processor overlap the cache misses.
         let changes = positions.clone().filter_map(|position| self.get(position));

@@ -127,14 +127,14 @@ impl<T: Keyed> Tree<T> {
         }
     }
 
-    /// Returns at most `most` versions that are evenly spread over a range.
+    /// Returns at most `max` versions that are evenly spread over a range.
     pub(super) fn sample<'a>(
         &'a self,
         bounds: Bounds<'_>,
-        most: usize,
+        max: usize,
     ) -> impl Iterator<Item = &'a T> + use<'a, T> {
         let ranks = self.ranks(bounds);
-        let step = ranks.len().div_ceil(most).max(1);
+        let step = ranks.len().div_ceil(max).max(1);
         ranks.step_by(step).map(|rank| &self.root.leaf_from(rank)[0])
     }
 

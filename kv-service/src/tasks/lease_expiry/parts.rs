@@ -13,7 +13,7 @@ use crate::store::Store;
 use crate::tasks::clock::ClusterClock;
 
 /// A shortage that ends within this time must not divide an expiry.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SPLIT_AFTER: Duration = Duration::from_secs(2);
 
 /// The pause before each part, in which the leader compacts the earlier ones.
 const PAUSE: Duration = Duration::from_millis(2);
@@ -38,7 +38,7 @@ pub(super) async fn shrink(
         if node.observe().borrow().term != term {
             return None;
         }
-        if began.elapsed() >= PATIENCE {
+        if began.elapsed() >= SPLIT_AFTER {
             if !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!("memory is short, so the keys of an expired lease end in several revisions");
             }
