@@ -92,10 +92,10 @@ fn log(terms: &str) -> Result<Log, std::num::ParseIntError> {
 impl Limits {
     fn bounds(self) -> Result<Bounds, &'static str> {
         if self.changes > 0 && self.nodes > 4 {
-            return Err("--changes: one node more than 4 voters is too many; take --nodes 4 at most");
+            return Err("--changes adds a node, so --nodes must be at most 4");
         }
         if !self.logs.is_empty() && self.logs.len() != usize::from(self.nodes) {
-            return Err("--logs: one for each of the voters (--nodes)");
+            return Err("--logs needs one log for each voter (--nodes)");
         }
         Ok(Bounds {
             nodes: self.nodes,

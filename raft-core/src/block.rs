@@ -369,7 +369,7 @@ impl<'a> Iterator for Entries<'a> {
         self.offset = end;
         Some(EntryRef {
             id: EntryId::new(block.0.runs[self.run].term, index),
-            kind: EntryKind::from_byte(row.kind).expect("checked by the gateway"),
+            kind: EntryKind::from_byte(row.kind).expect("validated when the block was created"),
             crc: row.crc,
             payload,
         })

@@ -1,5 +1,5 @@
-//! The names of the first release, as wrappers over the current code. docs/library-upgrading.md lists the names
-//! that are not available.
+//! Aliases and wrappers that keep code written for the first release compiling. docs/library-upgrading.md lists the
+//! exceptions.
 
 #![expect(non_upper_case_globals, non_snake_case, reason = "constants and functions stand in for variants")]
 

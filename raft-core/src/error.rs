@@ -17,8 +17,9 @@ pub enum StartError {
     /// The log and the newest snapshot do not belong together. The log must either contain the snapshot's
     /// last entry or start after that entry.
     #[error(
-        "start: the newest snapshot ends at entry {snapshot}, the log holds {base} (exclusive) to {last} and has \
-         {} there (expected the snapshot's last entry inside the log; are both from the same directory and moment?)",
+        "start: the snapshot does not match the log: the newest snapshot ends at entry {snapshot}, but the log, which \
+         holds {base} (exclusive) to {last}, has {} there; check that both come from the same directory and point in \
+         time",
         term_text(*.found)
     )]
     SnapshotNotInLog {
@@ -49,9 +50,9 @@ pub enum StartError {
     /// Entries are damaged or missing, and no other node can send them. According to the readable part of the
     /// log, this node is the only voter.
     #[error(
-        "start: the entry at index {index} is damaged, or its snapshot is lost. According to the readable part of the log, this node is the only voter, \
-         so no other node can send the entry again (if voters were added later, replace this node by a new one; if not, put back this \
-         directory as it was when the node stopped, or create a new cluster from an export)"
+        "start: the entry at index {index} is corrupt, or its snapshot is lost. The readable part of the log lists \
+         this node as the only voter, so no peer can resend the entry. If voters were added later, replace this node. \
+         Otherwise restore the directory as it was when the node stopped, or create a new cluster from an export"
     )]
     DamagedAlone {
         /// The first entry that is damaged or missing.
@@ -59,9 +60,9 @@ pub enum StartError {
     },
     /// The state [on disk](crate::state_machine::StateMachine::durably_applied) contains an entry that the log has never had.
     #[error(
-        "start: the state machine has applied entry {applied}, but the log ends at {last} and lacks that entry (expected a \
-         state and a log of the same node and moment): start with the log that belongs to this state, or move the state \
-         away, and the node builds it again from its snapshot, its log and the other members"
+        "start: the state machine has applied entry {applied}, which is not in the log (last entry: {last}), so they \
+         come from different nodes or points in time: start with the log that belongs to this state, or move the state \
+         away so that the node rebuilds it from its snapshot, its log and the other members"
     )]
     StateNotInLog {
         /// The last entry of the state.
@@ -96,7 +97,7 @@ pub enum ProposeError {
         to: NodeId,
     },
     /// The members have not changed, because the requested change is invalid or must be retried later.
-    #[error("change of members: {0}")]
+    #[error("membership change: {0}")]
     Change(#[source] ChangeError),
     /// The proposal was not applied, because this node is not the leader. Retry on `leader`. If no leader is
     /// known, try another node.
@@ -139,10 +140,11 @@ pub enum ProposeError {
         /// The maximum length in bytes.
         limit: usize,
     },
-    /// The command needs a later version of the application than the cluster has. Retry when
-    /// all members run the new program.
+    /// The command needs a later version of the application than the cluster has. Retry when all members run the new
+    /// binary.
     #[error(
-        "propose: the command does not exist in version {version}, which the cluster has until all members run a newer program"
+        "propose: the command does not exist in version {version}; the cluster stays at that version until all \
+         members are upgraded"
     )]
     TooNew {
         /// The version of the cluster.
@@ -166,8 +168,8 @@ pub enum ProposeError {
     /// No cluster was created: the first configuration must not be joint, and must contain this node as a
     /// voter.
     #[error(
-        "initialize: the configuration {} (expected this node, {id}, among plain voters and learners)",
-        if *.joint { "is a joint one" } else { "does not list this node as a voter" }
+        "initialize: the configuration {} (expected a non-joint configuration with this node, {id}, as a voter)",
+        if *.joint { "is joint" } else { "does not list this node as a voter" }
     )]
     InvalidFirstConfiguration {
         /// The id of this node, which must be a voter in the configuration.
@@ -177,8 +179,8 @@ pub enum ProposeError {
     },
     /// The command was not proposed, because replicas would apply it as another command.
     #[error(
-        "propose: replicas would decode the command as another one: look for #[serde(skip)] on a variant before it, or for \
-         members with other types in `problem()`"
+        "propose: replicas would decode the command as a different command: look for #[serde(skip)] on a variant \
+         before it, or for members with other types in `problem()`"
     )]
     Misread,
 }
@@ -205,7 +207,7 @@ pub enum ReadError {
         leader: NodeId,
     },
     /// Too many reads wait for a quorum, or for entries to be applied. Retry after a short pause.
-    #[error("read: busy ({waiting} reads wait)")]
+    #[error("read: busy ({waiting} reads waiting)")]
     Busy {
         /// The number of waiting reads.
         waiting: usize,
@@ -265,7 +267,8 @@ pub enum Halt {
     /// A leader's log conflicts with an entry that this node has committed. One of the two logs has lost
     /// entries or was changed.
     #[error(
-        "leader {leader} of term {term} has another entry of term {found} in place of the committed entry {committed}"
+        "leader {leader} of term {term} has an entry of term {found} that conflicts with the committed entry \
+         {committed}"
     )]
     CommittedEntryContradicted {
         /// The leader with the conflicting entry.
@@ -277,12 +280,12 @@ pub enum Halt {
         /// The term of the leader's entry at the same index.
         found: Term,
     },
-    /// This version of the program cannot decode a configuration entry of the log.
-    #[error("configuration entry {id} cannot be read; run a program that is at least as new as the leader's")]
+    /// This binary cannot decode a configuration entry in the log.
+    #[error("configuration entry {id} cannot be read; run a binary that is at least as new as the leader's")]
     Configuration {
         /// The entry that contains the configuration.
         id: EntryId,
-        /// The reason why this program cannot read the configuration.
+        /// The decoding error.
         #[source]
         source: ConfigurationError,
     },

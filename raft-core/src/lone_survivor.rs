@@ -37,8 +37,8 @@ impl Recovery {
     pub fn keep_note(&mut self, cluster_version: u32, note: Vec<u8>) {
         let survivor = self.report.survivor.clone();
         let notes = [(survivor.id, note)].into();
-        let alone =
-            Configuration::new(cluster_version, vec![survivor]).expect("one voter, of a checked list");
+        let alone = Configuration::new(cluster_version, vec![survivor])
+            .expect("a single voter from a valid configuration is valid");
         self.write.append = configuration_block(&alone.with_notes(notes), self.report.configuration).into();
     }
 }
@@ -91,7 +91,7 @@ pub enum RecoveryError {
     },
     /// The node was removed, or was never a member, so its data may be outdated.
     #[error(
-        "node {id} is no member of its cluster by what is committed, entry {index}: recover a node that is"
+        "node {id} is not a member of the committed configuration (entry {index}): recover a current member instead"
     )]
     NoMember {
         /// The node on which the recovery was attempted.
@@ -107,7 +107,7 @@ pub enum RecoveryError {
         id: NodeId,
     },
     /// The log is incomplete, and only the lost members might have the missing entries.
-    #[error("the log is damaged from index {index} on: recover another survivor, whose log is whole")]
+    #[error("the log is corrupt from index {index} on: recover another survivor with an intact log")]
     Damaged {
         /// The first entry that is damaged or missing.
         index: LogIndex,
@@ -160,13 +160,13 @@ pub fn force_new_cluster(
     let oldest = newest_first.last().map_or(newest, |(index, _)| *index);
     let listed = listed.ok_or(RecoveryError::NoMember { id, index: oldest })?;
     let (_, configuration) = newest_first[listed];
-    let own = configuration.member(id).expect("found by its being listed");
+    let own = configuration.member(id).expect("this configuration was selected because it lists the node");
     if let Some(index) = first_damaged(recovered) {
         return Err(RecoveryError::Damaged { index });
     }
     let survivor = Member { role: MemberRole::Voter, ..own.clone() };
     let alone = Configuration::new(configuration.cluster_version(), vec![survivor.clone()])
-        .expect("one voter, of a checked list");
+        .expect("a single voter from a valid configuration is valid");
     let last = recovered.last;
     let term = recovered.hard_state.current_term.max(last.term).next();
     let entry = EntryId::new(term, last.index.next());

@@ -114,7 +114,7 @@ where
     start_with(parts, ExtraParts::default(), events)
 }
 
-/// Further parts of a node. Unlike [`Parts`], this type can get new fields: start with the default, and set the
+/// Optional components of a node. Unlike [`Parts`], this type can get new fields: start with the default, and set the
 /// fields that you need.
 #[non_exhaustive]
 pub struct ExtraParts<M: StateMachine> {

@@ -101,7 +101,7 @@ pub enum OptionsError {
         option: &'static str,
     },
     /// The permitted clock drift is so large that no lease would ever be valid.
-    #[error("option lease: a drift of {found} thousandths (expected below 1000)")]
+    #[error("option lease: max_drift_permille is {found} (expected below 1000)")]
     Lease {
         /// The value of `max_drift_permille`.
         found: u32,

@@ -82,9 +82,9 @@ pub trait StateMachine: Send + 'static {
         self.freeze()
     }
 
-    /// The version of the commands and of the state that this program has. A `Replica` of
-    /// kv-service raises the version of its cluster when all members have it. Above 1, a new member gets the newest snapshot
-    /// instead of the entries that it covers, because those can have a version that the member no longer reads.
+    /// The version of this binary's commands and state. A kv-service `Replica` raises the cluster's version once all
+    /// members support it. Above 1, a new member gets the newest snapshot instead of the entries that it covers, which
+    /// may be of a version that the member no longer reads.
     fn application_version(&self) -> u32 {
         1
     }
@@ -107,16 +107,15 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
-    /// Returns a function that computes a digest of the present state, in its form of this
-    /// [version](Self::application_version). A `Replica` of kv-service compares the digests of all members. Entries wait
-    /// during this call, but not while the function runs. `None` means that the state is not compared.
+    /// Returns a function that computes a digest of the current state, in the format of this
+    /// [version](Self::application_version). A `Replica` of kv-service compares the digests of all members. Entries
+    /// wait during this call, but not while the function runs. `None` means that the state is not compared.
     fn prepare_digest(&self, _version: u32) -> Option<Digester> {
         None
     }
 
     /// Replaces the state by the state in a snapshot. The node may call this on a background thread.
     ///
-    /// # Errors
-    /// The snapshot belongs to another state machine, or a newer program has written it. The node then stops.
+    /// # Errors The snapshot belongs to another state machine, or a newer binary wrote it. The node then stops.
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError>;
 }

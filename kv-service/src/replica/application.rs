@@ -1,4 +1,5 @@
-//! A simple interface for the state machine of an application.
+//! The [`Application`] trait for in-memory state with serde types, and [`Simple`], which adapts it to raft-core's
+//! [`StateMachine`].
 
 use std::any::Any;
 use std::io::{self, Read, Write};
@@ -42,13 +43,13 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// Applies a command. To refuse a command, return a reply that contains the refusal.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
-    /// The version of the program. Raise it with each change of the commands, of the fields of the state, or of what
-    /// `apply` does, and implement [`old_version`](Self::old_version). A cluster starts with version 1, and rises to
-    /// a version when all its members have it.
+    /// The application version. Increment it whenever the commands, the state's fields or the behaviour of `apply`
+    /// change, and implement [`old_version`](Self::old_version). A cluster starts at version 1, and moves to a newer
+    /// version once all members support it.
     const VERSION: u32 = 1;
 
     /// Applies a command by the rules of `version`, which the cluster had when the command was proposed. A command that
-    /// was proposed just before a rise can follow commands of the new version.
+    /// was proposed just before the version was raised can follow commands of the new version.
     ///
     /// The replica calls only this method. Implement it if a rule changes, and let `apply` call it with `VERSION`.
     fn apply_at(&mut self, version: u32, command: Self::Command) -> Self::Reply {
@@ -56,20 +57,20 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
         self.apply(command)
     }
 
-    /// Returns the conversions for a version below [`VERSION`](Self::VERSION), or `None` if the program no longer
-    /// supports it. A replica stops at a command or a snapshot of such a version.
+    /// Returns the conversions for a version below [`VERSION`](Self::VERSION), or `None` if the binary no longer
+    /// supports it. A replica stops when it meets a command or a snapshot of such a version.
     #[must_use]
     fn old_version(version: u32) -> Option<OldVersion<Self>> {
         _ = version;
         None
     }
 
-    /// Returns the number by which the replicas compare their states while the cluster has `version`, or `None` to skip
-    /// the comparison. It runs on a clone, in the background. Equal states must have the same digest in each program
+    /// Returns the digest that replicas compare to detect divergence while the cluster is at `version`, or `None` to
+    /// skip the comparison. Runs in the background on a clone. Equal states must have the same digest in every binary
     /// that supports `version`.
     ///
-    /// The default is [`digest_of`](super::digest_of) the state, in its type of that version. It ignores the order in
-    /// all collections, even in a `Vec`. With the default, another order in a byte string logs a warning.
+    /// The default converts the state to its type for that version and calls [`digest_of`](super::digest_of), which
+    /// ignores element order in all collections, even a `Vec`. A reordered byte string only logs a warning.
     fn state_digest(&self, version: u32) -> Option<u64> {
         state_form::<Self>(version).ok()?.digest(self)
     }
@@ -103,7 +104,7 @@ impl<A: Application> StateMachine for Simple<A> {
     }
 
     fn application_version(&self) -> u32 {
-        const { assert!(A::VERSION > 0, "the first version is 1") };
+        const { assert!(A::VERSION > 0, "`Application::VERSION` must be at least 1") };
         A::VERSION
     }
 
@@ -115,7 +116,7 @@ impl<A: Application> StateMachine for Simple<A> {
         frozen(self.0.clone(), A::VERSION)
     }
 
-    /// Each member can load the snapshot, even one with the old program.
+    /// Uses the format of the cluster's version, so that members on the old binary can load the snapshot.
     fn freeze_for(&self, members: &Configuration) -> Box<dyn SnapshotView> {
         frozen(self.0.clone(), versions::of(members).unwrap_or(A::VERSION))
     }
@@ -143,7 +144,7 @@ fn state_form<A: Application>(version: u32) -> Result<Box<dyn StateForm<A>>, Str
     Ok(conversions(version)?.map_or(Box::new(Own), |old| old.form))
 }
 
-/// Returns `None` if the program does not support this version.
+/// Returns `None` if the binary does not support this version.
 pub(super) fn shapes<A: Application>(version: u32) -> Option<Shapes> {
     Some(Shapes { command: codec::<A>().shape(version)?, state: state_form::<A>(version).ok()?.shape() })
 }
@@ -157,18 +158,19 @@ fn read_state<A: Application>(reader: &mut dyn Read) -> Result<A, ApplyError> {
     Ok(state.map_err(|reason| format!("the state in the snapshot {reason}"))?)
 }
 
-/// Returns the view that writes `state` in its form of `version`.
+/// Returns a view that serializes `state` in the format of `version`.
 pub(super) fn frozen<A: Application>(state: A, version: u32) -> Box<dyn SnapshotView> {
     Box::new(Frozen { state: StateCopy::new(state), version })
 }
 
-/// A snapshot that does not decode would stop the replica permanently, once the log is discarded. So each one is decoded.
+/// A copy of the state for a snapshot. Every snapshot is test-decoded, because an undecodable snapshot would stop the
+/// replica permanently once the log is compacted.
 struct Frozen<A> {
     state: StateCopy<A>,
     version: u32,
 }
 
-/// `expected` is the sum of the variants of the state.
+/// `expected` is the state's enum variant checksum, from `digest::variants`.
 fn check<A: Application>(written: &mut dyn Read, expected: Option<u64>) -> io::Result<()> {
     let state =
         read_state::<A>(written).map_err(|error| io::Error::other(format!("{error}. {UNSUPPORTED}")))?;
@@ -192,7 +194,7 @@ impl<A: Application> SnapshotView for Frozen<A> {
         let expected = match conversions::<A>(self.version) {
             // The old type can lack variants of the new one.
             Ok(Some(old)) => old.form.write(&*self.state, self.version, out).map(|()| None)?,
-            // A new cluster has version 1 for a moment, even if its program has never supported that version.
+            // A new cluster is briefly at version 1, even if its binary never supported that version.
             Ok(None) | Err(_) => Own.write(&*self.state, A::VERSION, out).map(|()| variants(&*self.state))?,
         };
         Ok(Some(Box::new(move |written| check::<A>(written, expected))))

@@ -1,4 +1,4 @@
-//! Saves the state of a replica in a file, and starts a new cluster from such a file.
+//! Backup and restore: saves a replica's state to a file, and starts a new cluster from that file.
 
 mod file;
 
@@ -28,24 +28,24 @@ const SKIPPED_TERMS: Range<u64> = 1_000_000..2_000_000;
 pub struct Backup {
     /// The last entry that the state contains.
     pub last: EntryId,
-    /// The [version of the application](super::Application::VERSION) in whose form the state is stored.
+    /// The [application version](super::Application::VERSION) that determines the format of the state.
     pub version: u32,
 }
 
-/// Why a backup is not saved or restored.
+/// Why a backup or restore failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
     /// No leader has confirmed that this replica is up to date.
-    #[error("backup: {0}; check that a majority of the replicas runs")]
+    #[error("backup: {0}; check that a majority of the replicas is running")]
     Unavailable(#[source] ReadError),
-    /// The file cannot be written or read, or is damaged. An earlier file at the path is unchanged.
+    /// The file cannot be written or read, or is corrupt. An earlier file at the path is unchanged.
     #[error("backup {}: {source}", path.display())]
     #[non_exhaustive]
     File {
         /// The file.
         path: PathBuf,
-        /// What has failed.
+        /// The underlying error.
         source: io::Error,
     },
     /// No file and no replica were created. The text names the cause, and what to do.
@@ -60,8 +60,8 @@ impl From<FoundingError> for BackupError {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Saves a state with all commands that completed before the call. The call works on every replica. It returns when
-    /// the file is durable and has been read back, and only then replaces an earlier file. Only its owner can read it.
+    /// Saves a backup that includes every command completed before the call. Works on any replica. An existing file is
+    /// replaced only after the new one is fsynced and verified. The file is readable only by its owner.
     ///
     /// # Errors
     /// [`BackupError`]. While the state of this replica may be wrong, the call saves only to a new path.
@@ -71,10 +71,10 @@ impl<M: StateMachine> Replica<M> {
         if let Some(problem) = self.wrong_state() {
             if path.as_ref().exists() {
                 return Err(BackupError::Refused(format!(
-                    "the earlier file stays; choose a new path, because {problem}"
+                    "refusing to overwrite the existing backup; choose a new path, because {problem}"
                 )));
             }
-            tracing::warn!("the backup may have a wrong state, so keep the earlier backups: {problem}");
+            tracing::warn!("this backup may contain incorrect state, so keep the earlier backups: {problem}");
         }
         let observed = self.node().observe();
         let program = self.versions.program;
@@ -113,7 +113,8 @@ pub async fn restore_backup(
     let address = options.address.to_string();
     if let Some(first) = options.replicas.first().filter(|first| **first != address) {
         return Err(BackupError::Refused(format!(
-            "restore only the first listed replica, {first}. Start this one with an empty directory, and call add_member there"
+            "restore only the first listed replica, {first}. Start this replica with an empty directory, and call \
+             add_member on the restored replica"
         )));
     }
     let running = recovery::running(options.replicas.iter(), extra).await.map_err(BackupError::Refused)?;

@@ -1,4 +1,4 @@
-//! Carries out, on the leader, a change of the members that a replica has requested.
+//! The leader's side of a membership change that a replica requested through the methods in `members`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ pub(super) struct Changer<M: StateMachine> {
 }
 
 impl<M: StateMachine> Changer<M> {
-    /// Performs what is left of the change. `goal` is the role of a new member in the end. Returns `None` if the caller
-    /// must retry, or else the text of a refusal.
+    /// Performs the remaining steps of the change. `goal` is the new member's final role. Returns `None` if the caller
+    /// must retry, and otherwise the reason for a rejection, if any.
     pub(super) async fn perform(&self, change: &Change, goal: MemberRole) -> Option<Result<(), String>> {
         let Self { node, election_timeout, old_entries } = self;
         let election_timeout = *election_timeout;
-        // The program of the new member can lack the conversions for the entries before the rise.
+        // The new member's binary may be unable to convert entries of earlier application versions.
         if change.add.is_some() && old_entries.is_snapshot_due(node).await {
             return None;
         }

@@ -1,11 +1,11 @@
-//! Compares the digests of the states of all members.
+//! Detects divergence by comparing the members' state digests (hashes).
 //!
-//! The leader names an entry, each member computes its digest exactly there, and the leader tells all of them the result.
-//! That writes nothing to the log. In an idle cluster the entry is the last one. Under load it is a future one, and its
-//! distance grows until the members get the request in time.
+//! In each *round*, the leader picks a log index, every member computes its digest at exactly that index, and the
+//! leader broadcasts the result. Nothing is written to the log. An idle cluster uses its last index. Under load, the
+//! leader picks a future index, and looks further ahead until the request reaches the members in time.
 //!
-//! A replica also does that after its start and before its stop. In a quick upgrade, the replicas with the old program
-//! are gone before the leader's next comparison.
+//! Every replica also runs a round at startup and at shutdown. Otherwise a fast rolling upgrade could replace all old
+//! binaries before the leader's next round.
 
 mod round;
 
@@ -35,13 +35,13 @@ const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The leader waits this long for the digest of a large state.
 const DIGEST_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// The longest time by which a comparison delays a stop.
+/// How long the final round may delay shutdown.
 const SHUTDOWN_ROUND_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The pause while a starting replica waits for a leader.
 const START_PAUSE: Duration = Duration::from_millis(50);
 
-/// The number of attempts to compare after the start.
+/// Attempts at the startup round.
 const FIRST_ATTEMPTS: u32 = 3;
 
 /// The pause after a comparison is at least this multiple of the time that the slowest digest took.
@@ -50,7 +50,7 @@ const PAUSE_FACTOR: u32 = 100;
 pub(super) struct Comparison<M: StateMachine> {
     node: NodeHandle<M>,
     forwarder: Forwarder,
-    /// `None` if this replica takes no part.
+    /// `None` if comparison is disabled on this replica.
     interval: Option<Duration>,
     pub(super) replay_check: ReplayCheck,
     state: Mutex<State>,
@@ -65,7 +65,7 @@ struct State {
     known: Option<(DigestRequest, Fingerprint)>,
     /// How long that digest took.
     took: Duration,
-    /// The number of entries by which the next question is ahead of the log.
+    /// How many entries ahead of the log the next digest request points.
     distance: u64,
     difference: Option<Difference>,
 }
@@ -92,7 +92,7 @@ impl<M: StateMachine> Comparison<M> {
         self.interval.is_some()
     }
 
-    /// Lets the replay_check cover the newest commands, if the digest is fast.
+    /// Runs a final round, if digests are fast, so that the next replay check covers the latest commands.
     pub(super) async fn before_stop(self: &Arc<Self>) {
         let is_fast = lock(&self.state).took < SHUTDOWN_ROUND_TIMEOUT;
         let last_round = async {
@@ -132,8 +132,9 @@ impl<M: StateMachine> Comparison<M> {
         *known = found;
     }
 
-    /// Stores this replica's answer to a question, if a majority has the same one. The answer in that majority can be
-    /// from an earlier start of this replica, with another program. `is_trusted` is [`Round::is_trusted`], if known.
+    /// Stores this replica's digest for the replay check if it matches the majority's. It may not, because the round
+    /// may have counted a digest from before this replica restarted with another binary. `is_trusted` is
+    /// [`Round::is_trusted`], if known.
     pub(super) async fn record_agreement(
         &self,
         question: DigestRequest,
@@ -141,7 +142,7 @@ impl<M: StateMachine> Comparison<M> {
         is_trusted: bool,
     ) {
         let own = self.known(question).filter(|own| !own.differs_from(agreed));
-        // While a difference is known, the majority can be the wrong side, with the right member stopped.
+        // During a known divergence, the majority may be wrong while the correct member is down.
         if let Some(fingerprint) = own.filter(|_| self.difference().is_none()) {
             self.replay_check.record(question, fingerprint, is_trusted).await;
         }
@@ -194,7 +195,7 @@ impl<M: StateMachine> Comparison<M> {
         self.replay_check.check(replayed).await;
     }
 
-    /// Compares the states after the start, and whenever this replica leads or has a replay alarm, until the node stops.
+    /// Compares the states at startup, and whenever this replica leads or has a replay alarm, until the node stops.
     pub(super) async fn run(self: Arc<Self>, replay: Replay) -> Option<()> {
         self.check_replay(replay).await;
         let (interval, mut observed) = (self.interval?, self.node.observe());
@@ -227,7 +228,7 @@ impl<M: StateMachine> Comparison<M> {
         if round.has_other_byte_orders() {
             self.byte_order_warning.call_once(|| {
                 tracing::warn!(
-                    "the states of the replicas differ in the order within a byte string. {BYTE_ORDER_ADVICE}"
+                    "the replicas' states differ only in the order within a byte string. {BYTE_ORDER_ADVICE}"
                 );
             });
         }
@@ -249,7 +250,7 @@ impl<M: StateMachine> Comparison<M> {
         Some(round)
     }
 
-    /// Asks all members for the digest of the state in its form of `version`. The default is the version of the cluster.
+    /// Requests every member's digest in the format of `version`, which defaults to the cluster's version.
     pub(super) async fn round(self: &Arc<Self>, version: Option<u32>) -> Option<Round> {
         let members = self.node.observe().borrow().configuration.clone()?;
         let last = self.node.status().await?.raft.last.index;

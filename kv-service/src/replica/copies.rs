@@ -1,7 +1,7 @@
-//! Returns the memory of a dropped copy of the state to the system.
+//! A wrapper for clones of the state that returns their memory to the operating system on drop.
 //!
-//! The allocator of glibc keeps freed memory for the thread that has allocated it. Different threads clone and decode the
-//! state, so each of them would keep the memory of one copy.
+//! glibc's allocator keeps freed memory in per-thread arenas. The state is cloned and decoded on different threads, so
+//! each arena would otherwise retain the memory of a whole copy.
 
 use std::ops::Deref;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ impl<A> Deref for StateCopy<A> {
     type Target = A;
 
     fn deref(&self) -> &A {
-        self.0.as_ref().expect("only the drop takes the state")
+        self.0.as_ref().expect("the state is present until drop")
     }
 }
 

@@ -1,9 +1,11 @@
-//! The default digest of a state. Replicas of different releases compare it, so it must never change.
+//! The default state digest: a serde serializer that hashes a value. Replicas of different releases compare digests, so
+//! the algorithm must never change.
 //!
 //! Like postcard, it ignores the names of types and fields, and the widths of integers. It also ignores the order in
 //! sequences and maps, because serde does not tell a `HashSet` from a `Vec`. It does not resist an attacker.
 //!
-//! Two other readings of a value use the same serializer: one hashes byte strings like text, and one only the variants.
+//! The serializer has two more modes, selected by `READING`: one hashes byte strings in order, like text, and the other
+//! only sums enum variant indexes.
 
 use std::any::type_name;
 use std::collections::VecDeque;
@@ -17,7 +19,7 @@ pub fn digest_of<T: Serialize + ?Sized>(value: &T) -> Option<u64> {
     read::<UNORDERED, T>(value).map(|digest| digest.value)
 }
 
-/// Returns the result of [`digest_of`], and the number of strings of bytes in the value.
+/// Returns the result of [`digest_of`], and the number of byte strings in the value.
 pub(super) fn unordered<T: Serialize>(value: &T) -> Option<(u64, u64)> {
     read::<UNORDERED, T>(value).map(|digest| (digest.value, digest.byte_strings))
 }
@@ -170,7 +172,7 @@ ordered!(
     SerializeStructVariant::serialize_field(&'static str)
 );
 
-/// Implements the methods for values that a wider type contains.
+/// Implements the methods for numbers that are hashed as a wider type.
 macro_rules! widened {
     ($($method:ident($narrow:ty) as $wide:ident),*) => {$(
         fn $method(self, value: $narrow) -> Result<(), Error> {
@@ -218,7 +220,7 @@ impl<'a, const READING: u8> Serializer for &'a mut Digest<READING> {
         self.serialize_u128((value << 1 ^ value >> 127).cast_unsigned())
     }
 
-    /// Processors differ in the bits of a NaN.
+    /// NaN bit patterns differ between CPU architectures.
     fn serialize_f64(self, value: f64) -> Result<(), Error> {
         self.serialize_u64(if value.is_nan() { u64::MAX } else { value.to_bits() })
     }

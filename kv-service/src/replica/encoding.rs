@@ -1,4 +1,4 @@
-//! The bytes of an application's commands.
+//! Encodes application commands as log entries: the command, then a trailer with its version and deduplication tag.
 //!
 //! ```text
 //! entry   command (postcard) | version u32 | MARK xor the process in the tag u64 | tag [16], see `tags`
@@ -36,8 +36,8 @@ pub(super) enum Unencodable {
     OtherVariant,
 }
 
-pub(super) const SKIPPED_VARIANT: &str = "a variant decodes as another one. With #[serde(skip)] on a variant, serde \
-    numbers the later ones differently for writing and reading: move the skipped variant to the end";
+pub(super) const SKIPPED_VARIANT: &str = "an enum variant decodes as a different variant, because #[serde(skip)] makes serde number the variants after it \
+     differently when writing and reading: move the skipped variant to the end";
 
 /// Encodes a value, and checks that the bytes decode as the same variants or their normal form. Bytes that cannot be
 /// decoded would stop all replicas permanently, once they are in the log.
@@ -62,12 +62,12 @@ pub(super) fn seal_entry(command: &mut Vec<u8>, version: u32, tag: [u8; TAG_BYTE
     command.extend(tag);
 }
 
-/// No client of the application knows this random number. So none can end a command with the bytes of a trailer.
+/// The process id in the tag. It is random and unknown to clients, so they cannot forge a trailer inside a command.
 fn process(tag: &[u8; TAG_BYTES]) -> u64 {
-    u64::from_le_bytes(*tag.first_chunk().expect("a tag has two numbers"))
+    u64::from_le_bytes(*tag.first_chunk().expect("a tag consists of two u64 values"))
 }
 
-/// A command, as the log has it.
+/// A command as stored in the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stored<'a> {
     pub(super) version: u32,
@@ -124,14 +124,14 @@ impl<'a> Stored<'a> {
     }
 }
 
-/// Earlier releases have accepted such data, so it is no error. A whole log can have it, so the warnings become rarer.
+/// Only a warning, because earlier releases accepted trailing bytes. It backs off, since every entry may be affected.
 pub(super) fn warn_of_remainder(bytes: u64) {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed) + 1;
     if count.is_power_of_two() {
         tracing::warn!(
             count,
-            "{bytes} bytes follow a stored command or state: check whether its type has lost a field"
+            "{bytes} unread bytes follow a stored command or state: check whether a field was removed from its type"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Learns why the node of a replica has ended, and when its port and its directory are free.
+//! Watches the replica's Raft task: records why it exited, and waits until the port and data directory are released.
 
 use std::any::Any;
 use std::io;
@@ -22,9 +22,9 @@ use crate::node::data_dir::{SNAPSHOTS, is_locked};
 #[error("the replica has stopped: {reason}")]
 #[non_exhaustive]
 pub struct Stopped {
-    /// What has happened.
+    /// A human-readable reason.
     pub reason: String,
-    /// The same as a value, if the node has halted.
+    /// The typed reason, if the Raft node halted.
     pub halt: Option<Halt>,
 }
 
@@ -33,7 +33,6 @@ pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }
 
-/// Watches the task of the node.
 pub(super) struct ExitWatcher {
     node: AbortHandle,
     watcher: JoinHandle<Result<Result<(), Halt>, Box<dyn Any + Send>>>,
@@ -63,7 +62,7 @@ impl ExitWatcher {
                 .map(|panic| format!("a panic after entry {}: {}", applied(), panic_text(panic)));
             let reason = halt.as_ref().map(Halt::to_string).or(of_panic).or_else(note);
             reason.iter().for_each(|reason| tracing::error!("the replica has stopped: {reason}"));
-            let reason = reason.unwrap_or_else(|| "the program has shut its node down".to_owned());
+            let reason = reason.unwrap_or_else(|| "the application shut the node down".to_owned());
             sender.send_replace(Some(Stopped { reason, halt }));
             panic.map_or(Ok(ended), Err)
         });
@@ -81,10 +80,10 @@ impl ExitWatcher {
     pub(super) async fn stopped(&self) -> Stopped {
         let stopped =
             self.stopped.clone().wait_for(Option::is_some).await.ok().and_then(|stopped| stopped.clone());
-        stopped.unwrap_or_else(|| Stopped { reason: "its runtime has ended".to_owned(), halt: None })
+        stopped.unwrap_or_else(|| Stopped { reason: "the Tokio runtime shut down".to_owned(), halt: None })
     }
 
-    /// Waits for the end of the node, and of the tasks of its transport that hold the port or the snapshots in `dir`.
+    /// Waits for the node to exit, and for the transport to release the port and the snapshots in `dir`.
     pub(super) async fn finish(&mut self, dir: &Path) -> Result<(), Halt> {
         let ended = (&mut self.watcher).await;
         _ = (&mut self.port).await;
@@ -101,7 +100,7 @@ pub(super) fn report_closing(inner: Box<dyn Listener>) -> (Box<dyn Listener>, on
     (Box::new(NotifyingListener { inner, _open }), closed)
 }
 
-/// The fields are dropped in their order.
+/// Fields drop in declaration order, so the port closes before the receiver is notified.
 struct NotifyingListener {
     inner: Box<dyn Listener>,
     _open: oneshot::Sender<()>,

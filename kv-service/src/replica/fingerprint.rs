@@ -1,4 +1,5 @@
-//! What replicas compare about a state: its digest, and the order of its bytes.
+//! The value that replicas compare to detect divergence. A *fingerprint* is the state digest, which ignores order
+//! within collections, plus an optional second digest that is sensitive to the order within byte strings.
 
 use std::cell::Cell;
 
@@ -61,8 +62,8 @@ impl Fingerprint {
         self.digest != other.digest && orders.is_none_or(|(one, other)| one.digest != other.digest)
     }
 
-    /// Whether [`differs_from`](Self::differs_from) cannot excuse that replacement, because the digest is the application's
-    /// own, or from an earlier release.
+    /// Whether that replacement would look like divergence to [`differs_from`](Self::differs_from), because the digest
+    /// is custom or comes from an earlier release.
     pub(super) fn is_text_sensitive(self) -> bool {
         self.byte_order.is_none_or(|order| (1..HASHED_AS_TEXT).contains(&order.strings))
     }

@@ -1,4 +1,5 @@
-//! Finds out why a replica or its cluster is stuck, and which member causes it.
+//! Health checks behind [`Replica::problem`]: diagnoses why a replica or cluster is stuck, and which member is at
+//! fault.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::node::health::{NetworkFault, Problem, ProblemKind, StallDetector, sta
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Why [`Replica::compared`] does not confirm the state.
+/// Why [`Replica::compared`] failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CompareError {
@@ -26,10 +27,10 @@ pub enum CompareError {
     #[error("{0}")]
     Different(String),
     /// No leader has confirmed that this replica is up to date.
-    #[error("the state is not compared: {0}")]
+    #[error("cannot compare the replicas' states: {0}")]
     Unavailable(#[source] ReadError),
     /// Too few members have computed a digest in time. The text names them.
-    #[error("the state is not compared: {0}")]
+    #[error("cannot compare the replicas' states: {0}")]
     Incomplete(String),
 }
 
@@ -37,9 +38,9 @@ pub enum CompareError {
 #[derive(Default)]
 pub(super) struct Health {
     own: Mutex<Option<Problem>>,
-    /// The report of the leader.
+    /// The cluster-wide problem reported by the leader.
     cluster: Mutex<Option<String>>,
-    /// The report about a second survivor of the same recovery.
+    /// Set on split brain: another survivor of the same cluster was recovered too.
     pub(super) twin: Mutex<Option<String>>,
     pub(super) learner: RecoveredLearner,
 }
@@ -61,7 +62,7 @@ impl Health {
         loop {
             let Ok(status) = timeout(limit, node.status()).await else {
                 let problem =
-                    "this replica has done nothing for seconds: `apply` or the closure of a read hangs";
+                    "this replica has been unresponsive for seconds: `apply` or a read closure hangs";
                 *lock(&self.own) = Some(ProblemKind::WritesStalled.with(problem));
                 continue;
             };
@@ -91,19 +92,22 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
     let raft = &status.raft;
     let problem = if raft.has_lost_snapshot() {
         ProblemKind::CorruptStorage.with(
-            "this replica has lost its snapshot, and serves nothing until the leader has sent one: check its disk",
+            "this replica lost its snapshot and cannot serve requests until the leader sends a new one: check its \
+             disk",
         )
     } else if !raft.may_vote {
         ProblemKind::CorruptStorage.with(
-            "this replica has lost entries, and never votes again: start it with an empty directory, and call replace_member",
+            "this replica lost log entries and can no longer vote: start it with an empty directory, and call \
+             replace_member",
         )
     } else if let Some(index) = raft.first_hole {
         ProblemKind::CorruptStorage.with(format!(
-            "this replica waits for an intact copy of its damaged entry {index}: check its disk, and start the other members"
+            "log entry {index} is corrupt, and this replica is waiting for an intact copy: check its disk, and start \
+             the other members"
         ))
     } else if raft.disk_hangs {
         ProblemKind::DiskStuck.with(
-            "this replica has a disk that completes no write: free some space, repair the disk, or replace the member",
+            "disk writes are stalled on this replica: free some space, repair the disk, or replace the member",
         )
     } else if let Some(reason) = &status.snapshot_failure {
         ProblemKind::SnapshotFails.with(format!(
@@ -111,13 +115,15 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
         ))
     } else if raft.disk_is_full {
         ProblemKind::DiskStuck.with(
-            "this replica has too little disk space for its log and its next snapshot: free some, or enlarge the disk",
+            "this replica has too little disk space for its log and its next snapshot: free some space, or enlarge \
+             the disk",
         )
     } else if raft.failed_to_replicate {
         ProblemKind::PeerNetwork.with(NetworkFault::SteppedDown.describe(None))
     } else if is_applying_stuck {
         ProblemKind::WritesStalled.with(format!(
-            "this replica has not got past entry {} for seconds: `apply`, `restore` or a background read is slow, or hangs",
+            "this replica has been stuck at entry {} for seconds: `apply`, `restore` or a background read is slow or \
+             hangs",
             status.applied.index
         ))
     } else {
@@ -130,7 +136,7 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
 fn uncommitted(status: &NodeStatus, members: &Configuration) -> String {
     let raft = &status.raft;
     if let Some(fault) = NetworkFault::of(raft, true) {
-        return format!("no command commits, because {}", fault.describe(Some(members)));
+        return format!("commands cannot commit, because {}", fault.describe(Some(members)));
     }
     let peers = raft.peers.iter().map(|peer| (peer.id, peer.match_index));
     let lacking = peers.chain([(raft.id, raft.durable_index)]);
@@ -139,17 +145,17 @@ fn uncommitted(status: &NodeStatus, members: &Configuration) -> String {
     let names: Vec<_> =
         lacking.filter_map(|(id, _)| members.member(id)).map(|member| &*member.name).collect();
     format!(
-        "no command commits, because entry {} is not stored at {}: check whether their disks are full or hang, and \
-         `problem()` there",
+        "commands cannot commit, because entry {} is not stored at {}: check those members for full or stalled disks, \
+         and see their `problem()`",
         raft.commit_index.next(),
         names.join(", ")
     )
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Explains why this replica or its cluster is stuck or may give wrong answers, which member causes it, and what
-    /// to do. An upgrade in progress is a problem only while commands are refused for their version, and a member that
-    /// is down only if the version waits for it.
+    /// Explains why this replica or its cluster is stuck or may give wrong answers, which member causes it, and what to
+    /// do. An upgrade in progress is a problem only while commands are refused for their version, and a member that is
+    /// down only if it blocks an upgrade.
     pub fn problem(&self) -> Option<String> {
         let messages = self.problems().into_iter().map(|problem| problem.message);
         messages.reduce(|all, next| format!("{all}\n{next}"))
@@ -182,7 +188,7 @@ impl<M: StateMachine> Replica<M> {
 
     fn without_leader(&self, seen: &Observation) -> Option<Problem> {
         let Some(members) = &seen.configuration else {
-            let reason = self.waiting.borrow().clone().unwrap_or_else(|| "it waits for a leader".to_owned());
+            let reason = self.waiting.borrow().clone().unwrap_or_else(|| "waiting for a leader".to_owned());
             return Some(ProblemKind::NotMember.with(format!("the replica has no cluster yet: {reason}")));
         };
         let Some(own) = members.member(self.local.node_id) else {
@@ -202,7 +208,8 @@ impl<M: StateMachine> Replica<M> {
         }
         let addresses: Vec<_> = members.members().iter().map(|member| &*member.peer_address).collect();
         let mut text = format!(
-            "no leader: a majority of {} must run and reach each other, and this replica must still be a member",
+            "no leader: a majority of {} must be running and able to reach each other, and this replica must still be \
+             a member",
             addresses.join(", ")
         );
         let peers = self.proposer.forwarder.calls.peers();
@@ -221,8 +228,8 @@ impl<M: StateMachine> Replica<M> {
         self.comparison.difference()
     }
 
-    /// Waits until this replica is up to date, has reproduced the state from before its start, and has the same state
-    /// and types as all members that answer. Those must be a majority. In a rolling upgrade, await this before you stop
+    /// Waits until this replica has caught up, has reproduced its state from before the restart, and matches the state
+    /// and types of all responding members, which must be a majority. In a rolling upgrade, await this before you stop
     /// the next replica.
     ///
     /// # Errors
@@ -248,7 +255,10 @@ impl<M: StateMachine> Replica<M> {
                 return Err(CompareError::Incomplete(reason.to_owned()));
             }
             if Instant::now() >= deadline {
-                return Err(CompareError::Incomplete(format!("no digest of {} in time", missing.join(", "))));
+                return Err(CompareError::Incomplete(format!(
+                    "timed out waiting for the digest of {}",
+                    missing.join(", ")
+                )));
             }
             self.proposer.pause().await;
         }

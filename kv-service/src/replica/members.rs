@@ -1,4 +1,5 @@
-//! Lists, adds, removes and replaces the members, on any replica.
+//! The membership API: lists, adds, removes and replaces members. Any replica accepts a change and forwards it to the
+//! leader.
 
 use std::sync::Arc;
 
@@ -18,23 +19,25 @@ use crate::node::bootstrap::{GREETING_TIMEOUT, Introduction};
 use crate::node::calls::forward::{Forwarded, Repeat};
 use crate::node::calls::{Message, Verdict, call_once};
 
-const OLD_LEADER: &str = "the leader runs an older program; upgrade it first";
+const OLD_LEADER: &str = "the leader runs an older binary; upgrade it first";
 
-/// Why a change of the members is not complete.
+/// Why a membership change did not complete.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
     /// Nothing has changed, because this replica cannot learn the current members.
-    #[error("members: {0}; check that a majority of the replicas runs")]
+    #[error("members: {0}; check that a majority of the replicas is running")]
     Unavailable(#[source] ReadError),
     /// Nothing has changed. The text names the cause, and what to do before the next attempt.
     #[error("members: nothing has changed: {0}")]
     Refused(String),
-    /// The change may still take effect. A repetition is safe, and is refused if it names a member that is gone.
-    #[error("members: no leader has confirmed the change in time; check the members, and repeat the change")]
+    /// The change may still take effect. Retrying is safe; a retry that names an already removed member is refused.
+    #[error("members: no leader confirmed the change in time; check the member list, and retry")]
     Unknown,
-    /// The new member with this name is added, and becomes a voter by itself when it has caught up.
-    #[error("members: {0} is added, but has not caught up yet; it then becomes a voter by itself")]
+    /// The named member was added, and becomes a voter automatically once it catches up.
+    #[error(
+        "members: {0} was added, but has not caught up yet; it becomes a voter automatically once it has"
+    )]
     CatchingUp(String),
 }
 
@@ -47,7 +50,7 @@ impl<M: StateMachine> Replica<M> {
         Ok(self.configuration().await?.members().to_vec())
     }
 
-    /// Adds the replica that runs at `address`, and returns when it votes. Start that replica with an empty
+    /// Adds the replica that runs at `address`, and returns once it is a voter. Start that replica with an empty
     /// directory, and with a list of replicas that does not contain its own address.
     ///
     /// # Errors
@@ -105,11 +108,11 @@ impl<M: StateMachine> Replica<M> {
         goal: MemberRole,
     ) -> Result<(), MemberError> {
         let mut new = self.new_member(address).await?;
-        // The version can rise while the new replica starts.
+        // The version may have been raised while the new replica started.
         let now = self.configuration().await?;
         if versions::of(&now) != Some(1) {
             self.check_program(address, &now).await?;
-            // A greeting states no cluster version above 3.
+            // The peer handshake reports at most cluster version 3.
             new.newest_version = now.cluster_version();
         }
         self.check_types(address, &now).await?;
@@ -138,7 +141,7 @@ impl<M: StateMachine> Replica<M> {
         is_voter.then_some(()).ok_or(MemberError::CatchingUp(name))
     }
 
-    /// Asks a replica that is no member. An earlier release of this crate gives an empty answer.
+    /// Sends a request to a replica that is not a member yet. Earlier releases of this crate send an empty response.
     async fn ask_newcomer(&self, address: &str, request: Message) -> Result<Message, MemberError> {
         let stream = Dialer::new(&*self.connector, &self.local, GREETING_TIMEOUT).open_stream(address).await;
         let stream =
@@ -194,7 +197,7 @@ impl<M: StateMachine> Replica<M> {
         })
     }
 
-    /// Release 0.1.3 asks to repeat each request that it does not know.
+    /// Detects a leader on release 0.1.3, which responds to every unknown request with `Retry`.
     async fn check_leader(&self) -> Result<(), MemberError> {
         let forwarder = &self.proposer.forwarder;
         let leader = forwarder.observed.borrow().leader.filter(|leader| *leader != forwarder.id);

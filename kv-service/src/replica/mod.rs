@@ -132,7 +132,7 @@ pub struct Replica<M: StateMachine> {
     local: Local,
     connector: Arc<dyn Connector>,
     applied: broadcast::Sender<Block>,
-    /// Why the replica belongs to no cluster yet, or why its cluster has ended.
+    /// Why the replica has not joined a cluster yet, or had to leave it.
     waiting: watch::Receiver<Option<String>>,
     log_stats: Arc<LogStats>,
     traffic: Arc<Statistics>,
@@ -144,15 +144,15 @@ pub struct Replica<M: StateMachine> {
     directory: Arc<DataDirectory>,
 }
 
-/// What a replica has measured since its start. `kvd` builds its page `/metrics` from the same values.
+/// A replica's metrics since startup. `kvd` builds its `/metrics` page from the same values.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Metrics<'a> {
-    /// The changes of the leader, and the time of each stage of a write.
+    /// Leader changes, and write latency by stage.
     pub node: &'a node::Metrics,
-    /// The syncs and the bytes of the log.
+    /// WAL fsyncs and bytes written.
     pub log: &'a LogStats,
-    /// The bytes and the dropped messages of the transport.
+    /// Peer traffic and dropped messages.
     pub network: &'a Statistics,
 }
 
@@ -160,9 +160,8 @@ impl<A: Application> Replica<Simple<A>> {
     /// Starts a replica. `application` is the state before the first command, and must be the same on all
     /// replicas. Returns before the cluster has a leader.
     ///
-    /// # Errors
-    /// [`StartError`] if the directory or the address cannot be used, or if the types of the program would misread the
-    /// data. A failed start can create or repair the directory, but changes nothing else in it.
+    /// # Errors [`StartError`] if the directory or the address cannot be used, or if the application's types would
+    /// misread the data. A failed start can create or repair the directory, but changes nothing else in it.
     pub async fn start(options: Options, application: A) -> Result<Self, StartError> {
         Self::start_with(options, Simple(application)).await
     }
@@ -173,9 +172,9 @@ impl<A: Application> Replica<Simple<A>> {
     /// # Errors
     /// * [`ProposeError::Unknown`]: the command may be applied, now or later. Either no majority has answered
     ///   within [`ExtraOptions::timeout`], or this replica has caught up with a snapshot meanwhile.
-    /// * [`ProposeError::TooNew`]: the version of the cluster or the program of a member lacks the command, see
+    /// * [`ProposeError::TooNew`]: the cluster's version or a member's binary does not support the command, see
     ///   [`Application::VERSION`].
-    /// * [`ProposeError::Misread`]: the command would be applied as another one.
+    /// * [`ProposeError::Misread`]: the command would be decoded as a different command.
     /// * All other errors: the command is never applied.
     ///
     /// # Panics
@@ -318,8 +317,8 @@ impl<M: StateMachine> Replica<M> {
         Ok(self.node().observe().borrow().leader == Some(self.local.node_id))
     }
 
-    /// Returns the [version of the application](Application::VERSION) that the cluster has. The call waits for a leader,
-    /// unless this replica knows that the cluster has the version of its program.
+    /// Returns the cluster's [application version](Application::VERSION). Waits for a leader, unless the cluster is
+    /// already known to be at this binary's version.
     ///
     /// # Errors
     /// The errors of [`read`](Self::read).
@@ -327,8 +326,8 @@ impl<M: StateMachine> Replica<M> {
         self.versions.current(&self.proposer, self.proposer.deadline()).await
     }
 
-    /// Waits until the replica has stopped by itself, for example after a failure of its disk or a panic in `apply`.
-    /// The replica then serves nothing, so the program should end. The reason is also in the log.
+    /// Waits until the replica has stopped by itself, for example after a disk failure or a panic in `apply`. The
+    /// replica then serves nothing, so the process should exit. The reason is also logged.
     pub async fn stopped(&self) -> Stopped {
         self.exit.stopped().await
     }

@@ -1,4 +1,5 @@
-//! Takes a snapshot after the version has risen, so that no start and no new member needs a conversion.
+//! Takes a snapshot after the application version is raised. Restarted replicas and new members then never replay
+//! entries of the old version, so a later binary can drop the conversions for it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,7 +24,7 @@ pub(super) struct OldEntries {
     newest: u32,
     /// The last entry that needs a conversion, or that raises the version.
     last: AtomicU64,
-    /// Whether the version has risen, and no problem keeps the replica from taking the snapshot.
+    /// Whether the version was raised, and no problem prevents the snapshot.
     is_taking: AtomicBool,
 }
 
@@ -32,8 +33,8 @@ impl OldEntries {
         Self { newest, last: AtomicU64::new(0), is_taking: AtomicBool::new(false) }
     }
 
-    /// A command that was proposed before the rise can follow it. The bytes of `Replica::propose` state no version, so
-    /// they cause no snapshot.
+    /// An old-version command can follow the entry that raises the version. Raw entries from `Replica::propose` carry
+    /// no version, so they trigger no snapshot.
     pub(super) fn observe(&self, block: &Block) {
         if self.newest == 1 {
             return;
@@ -51,7 +52,7 @@ impl OldEntries {
         status.raft.snapshot.index < LogIndex(self.last.load(Ordering::Relaxed))
     }
 
-    /// Whether the snapshot after the rise is due, and can be expected.
+    /// Whether the post-upgrade snapshot is needed and nothing blocks it.
     pub(super) async fn is_snapshot_due<M: StateMachine>(&self, node: &NodeHandle<M>) -> bool {
         self.is_taking.load(Ordering::Relaxed)
             && node
@@ -81,7 +82,8 @@ impl OldEntries {
         comparison.replay_check.checked().await;
         loop {
             let status = node.status().await?;
-            // A correct program gets the right state from the log only while no snapshot has the wrong one.
+            // Never snapshot a diverged state: a fixed binary could then no longer rebuild the correct state from the
+            // log.
             let is_right = comparison.problem().is_none();
             self.is_taking.store(is_right, Ordering::Relaxed);
             if is_right && self.need_snapshot(&status) && !status.is_creating_snapshot {

@@ -11,7 +11,7 @@ use super::fingerprint::Fingerprint;
 use super::shape::Shape;
 use super::state_stream::{self, StateReader};
 
-/// The state in its form of one version.
+/// The state's serialized format in one application version.
 pub(super) trait StateForm<A> {
     fn read(&self, from: &mut StateReader<'_>) -> Result<A, String>;
     fn write(&self, state: &A, version: u32, out: &mut dyn io::Write) -> io::Result<()>;
@@ -19,7 +19,7 @@ pub(super) trait StateForm<A> {
     fn shape(&self) -> Shape;
 }
 
-/// The form of the program's own type.
+/// The current format, which needs no conversion.
 pub(super) struct Own;
 
 impl<A: Application> StateForm<A> for Own {
@@ -65,9 +65,9 @@ impl<A, Old: Serialize + DeserializeOwned, From: Fn(Old) -> A, To: Fn(&A) -> Old
     }
 }
 
-/// How a program reads and writes the data of one earlier version. See [`Application::old_version`].
+/// How an application reads and writes the data of one earlier version. See [`Application::old_version`].
 ///
-/// The conversions go both ways, because a cluster keeps the old version until all its members run the new program.
+/// The conversions go both ways, because a cluster keeps the old version until all its members run the new binary.
 #[must_use]
 pub struct OldVersion<A: Application> {
     pub(super) commands: OldCommands<A::Command>,
@@ -85,8 +85,8 @@ impl<A: Application> OldVersion<A> {
         Self { commands: OldCommands::new(from_old, to_old), form: Box::new(Own) }
     }
 
-    /// Converts the state from and to its old type. Both together must keep each state that commands of the old version
-    /// can produce. So only commands of the new version may change a new field.
+    /// Converts the state from and to its old type. The round trip must preserve every state that commands of the old
+    /// version can produce. So only commands of the new version may change a new field.
     pub fn state<Old: Serialize + DeserializeOwned>(
         self,
         from_old: impl Fn(Old) -> A + 'static,

@@ -1,4 +1,4 @@
-//! The options of a replica.
+//! Replica configuration: the required [`Options`], and the optional [`ExtraOptions`].
 
 use std::fmt;
 use std::io::{self, Read};
@@ -97,13 +97,13 @@ pub struct ExtraOptions {
     pub tls: Option<raft_net::tls::TlsFiles>,
     /// The options of the log.
     pub log: LogOptions,
-    /// How long a command, a read or a change of the members waits for a leader. The default is 10 seconds.
+    /// How long a command, a read or a membership change waits for a leader. The default is 10 seconds.
     pub timeout: Duration,
     /// A new replica that lists only itself waits for about a second, and creates no cluster if another cluster expects
     /// a member at its address. With this option, it creates its cluster at once.
     pub create_at_once: bool,
-    /// The highest [version of the application](super::Application::VERSION) to which this replica lets the cluster
-    /// rise. While the cluster keeps the old version, each replica can return to the old program.
+    /// Holds the cluster at or below this [application version](super::Application::VERSION). While the cluster stays
+    /// at the old version, any replica can roll back to the old binary.
     pub hold_version: Option<u32>,
     /// The shortest time between two [comparisons of the states](super::Replica::difference). The default is 2 seconds.
     /// `None` turns them off. Use the same value on all replicas, because the leader's value counts, and a difference

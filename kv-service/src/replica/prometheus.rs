@@ -1,6 +1,6 @@
-//! Writes the metrics of a replica in the text format of Prometheus, under the names that `kvd` uses.
+//! Exports a replica's metrics in the Prometheus text format, under the names that `kvd` uses.
 //!
-//! The encoder of `kvd` is a further crate with its own dependencies, which a program on the library should not build.
+//! The text is formatted here so that library users need not build `kvd`'s encoder crate and its dependencies.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -88,7 +88,7 @@ impl Page {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Returns a page `/metrics` in the text format 0.0.4 of Prometheus. Alert on `kv_replica_has_problem`.
+    /// Returns a `/metrics` page in the Prometheus text format 0.0.4. Alert on `kv_replica_has_problem`.
     pub async fn prometheus_text(&self) -> String {
         let mut page = Page::default();
         let problems = self.problems();

@@ -1,11 +1,12 @@
-//! Checks at each start that the program gets the same state from the log as the members did before.
+//! The replay check: verifies at startup that replaying the log reproduces the state from before the restart.
 //!
-//! The comparison between members cannot notice a changed rule if all of them restart with it. So each replica stores
-//! the last digest on which a majority has agreed, and computes it again when it passes that entry.
+//! Comparing members cannot detect a change to `apply` if they all restart with it. So each replica stores the last
+//! digest that a majority agreed on, and recomputes it when replay reaches that entry. A mismatch raises a persistent
+//! *replay alarm*.
 //!
-//! Invariant (an alarm ends on evidence): a later snapshot hides the entry and keeps the wrong state, and replicas with
-//! the same wrong rule agree. So the alarm ends only when a start reproduces the digest, or when the state equals that
-//! of a majority without this alarm.
+//! Invariant (an alarm ends on evidence): the alarm clears only when a restart reproduces the digest, or when the state
+//! matches a majority that has no alarm. Nothing weaker will do, because a later snapshot skips the entry while keeping
+//! the wrong state, and replicas with the same bug agree with each other.
 
 use std::sync::Mutex;
 
@@ -21,10 +22,10 @@ use super::protocol::DigestRequest;
 use super::records::RecordFile;
 use crate::node::data_dir::{SideFiles, SmallFile};
 
-/// The content of the file. The order of the fields is fixed.
+/// The stored digest. Field order is part of the file format.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct Agreed {
-    /// The file can outlast the log beside it.
+    /// Detects a file left behind by an earlier node in this directory.
     node: NodeId,
     question: DigestRequest,
     fingerprint: Fingerprint,
@@ -82,7 +83,7 @@ impl ReplayCheck {
         if let Some((stored, replayed)) = stored.zip(replayed) {
             if stored.fingerprint.differs_only_in_byte_order(replayed) {
                 tracing::warn!(
-                    "the restart has changed the order within a byte string of the state. {BYTE_ORDER_ADVICE}"
+                    "the order within a byte string of the state changed across the restart. {BYTE_ORDER_ADVICE}"
                 );
             }
             self.replace(Agreed { replay_differs: stored.fingerprint.differs_from(replayed), ..stored })
@@ -126,9 +127,9 @@ impl ReplayCheck {
     pub(super) fn problem(&self) -> Option<String> {
         let agreed = lock(&self.agreed).filter(|agreed| agreed.replay_differs)?;
         Some(format!(
-            "after a restart, this replica has another state after entry {} than the members had agreed on: `apply`, the \
-             initial state or the digest has changed without a check of the version, or is not deterministic. Start the earlier \
-             program, or correct this one. To accept the new state, remove {} while the replica is stopped",
+            "replaying the log through entry {} did not reproduce the state that the members had agreed on: `apply`, \
+             the initial state or the digest has changed without a version check, or is not deterministic. Roll back \
+             to the previous binary, or fix this one. To accept the new state, remove {} while the replica is stopped",
             agreed.question.at,
             self.file.path().display()
         ))

@@ -1,4 +1,4 @@
-//! Proposes commands and reads on any replica, and retries them while the leader changes.
+//! Submits commands and reads from any replica, and retries them across leader changes.
 //!
 //! A follower forwards a command, and the leader answers with the id of the committed entry. If the answer is lost,
 //! the tag of the command shows whether a retry is safe, see `tags`.
@@ -22,10 +22,10 @@ use super::replies::Replies;
 use super::tags::{TAG_BYTES, Tag, Tags};
 use crate::node::calls::forward::{Forwarded, Forwarder, Repeat};
 
-/// The longest pause between two attempts. A change of the leader ends the pause.
+/// The maximum delay between attempts. A leader change triggers an immediate retry.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The longest time limit, so that each deadline is a valid instant.
+/// Caps timeouts so that deadlines cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_hours(24 * 365);
 
 pub(super) struct Proposer<M: StateMachine> {
@@ -65,12 +65,11 @@ impl InDoubtAttempt {
     }
 }
 
-/// The result of one attempt.
 enum AttemptOutcome<R> {
     Applied(Applied<R>),
     Committed(EntryId),
     Refused(ProposeError),
-    /// The program of the leader accepts no forwarded commands.
+    /// The leader's binary is too old to accept forwarded commands.
     OldLeader,
     Unknown,
 }
@@ -210,7 +209,7 @@ impl<M: StateMachine> Proposer<M> {
         self.replies.take(id).ok_or(ProposeError::Unknown)
     }
 
-    /// Calls `look` with the state and its last entry. Retries until the time limit.
+    /// Calls `look` with the state and its last entry. Retries until the timeout.
     pub(super) async fn read<R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
         &self,
         consistency: Consistency,

@@ -1,4 +1,5 @@
-//! The messages between replicas.
+//! The requests that replicas send each other outside Raft. Every request and response has a *head*, a small header,
+//! and a *tail* with any bulk data.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,19 +19,20 @@ use crate::node::calls::{Answer, Message, Verdict};
 pub(super) enum Request {
     /// The tail is the command.
     Propose(Option<Attempt>),
-    /// The head of a final answer is empty, or the text of a refusal.
+    /// The final response's head is empty, or the reason for a rejection.
     ChangeMembers(Change),
-    /// The head of the answer is a [`SupportedVersions`]. A replica that is no member yet answers it too.
+    /// The response head is a [`SupportedVersions`]. Also served before the replica is a member.
     Version,
-    /// The head of the answer is empty, or a `comparison::Answer`.
+    /// The response head is empty, or a `comparison::Answer`.
     Digest(DigestRequest),
     /// The result of a comparison of the digests.
     Compared(Option<Difference>),
-    /// A majority has given this answer to this question. Earlier releases ask to repeat this request and all later ones.
+    /// Announces the digest that a majority returned. Earlier releases respond to this and all later variants with
+    /// `Retry`.
     Agreed(DigestRequest, Fingerprint),
-    /// The tails of the request and of the answer are `schemas::ByVersion`. A replica that is no member yet answers it too.
+    /// Both tails are `schemas::ByVersion`. Also served before the replica is a member.
     Shapes(NodeId),
-    /// The head of the answer is empty, or the leader's reason why the cluster is stuck.
+    /// The response head is empty, or the leader's diagnosis of why the cluster is stuck.
     Stuck,
     /// Like `ChangeMembers`, but the new member gets no vote.
     ChangeLearner(Change),
@@ -38,10 +40,7 @@ pub(super) enum Request {
 
 impl Request {
     pub(super) fn encode(&self, tail: Bytes) -> Message {
-        Message {
-            head: postcard::to_stdvec(self).expect("plain data written to memory cannot fail").into(),
-            tail,
-        }
+        Message { head: postcard::to_stdvec(self).expect("serializing to memory cannot fail").into(), tail }
     }
 
     /// Returns the answer of a member, if it arrives within `limit`. Distant members get longer.
@@ -64,8 +63,7 @@ impl Request {
     }
 }
 
-/// A change that a `Replica` requests. It names ids, so a repetition is harmless. The order of the fields is part
-/// of the protocol.
+/// A membership change. It uses node ids, so it is idempotent. Field order is part of the protocol.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Change {
     pub(super) remove: Option<NodeId>,
@@ -80,12 +78,12 @@ pub(super) struct NewMember {
     pub(super) newest_version: u32,
 }
 
-/// What a replica answers when it is asked for its version. The order of the fields is part of the protocol.
+/// The response to [`Request::Version`]. Field order is part of the protocol.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct SupportedVersions {
-    /// The version of its application.
+    /// The binary's application version.
     pub(super) newest: u32,
-    /// The version to which the cluster may rise.
+    /// The highest version that the replica lets the cluster move to.
     pub(super) allowed: u32,
 }
 
@@ -113,15 +111,15 @@ impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the replicas have different states after entry {} (one at {}): `apply` is not deterministic, or has changed \
-             without a check of the version. Correct the program as \"Different states\" in docs/library.md describes",
+            "the replicas have different states after entry {} (one at {}): `apply` is not deterministic, or has \
+             changed without a version check. For the repair, see \"Different states\" in docs/library.md",
             self.index,
             self.places()
         )
     }
 }
 
-/// The order of the fields is part of the protocol.
+/// Asks for the digest at index `at`, in the format of `version`. Field order is part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DigestRequest {
     pub(super) at: LogIndex,

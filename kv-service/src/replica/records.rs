@@ -1,4 +1,5 @@
-//! A side file that several tasks of a replica update.
+//! A small metadata file in the data directory, such as the stored digest. Serializes writes from concurrent tasks, and
+//! blocks further writes after shutdown.
 
 use std::path::PathBuf;
 use std::sync::Arc;

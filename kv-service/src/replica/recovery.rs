@@ -1,4 +1,5 @@
-//! Lets one replica continue alone after a majority is permanently lost. See [`raft_core::lone_survivor`].
+//! Disaster recovery: lets one replica continue alone after a majority is permanently lost. See
+//! [`raft_core::lone_survivor`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::node::network::{anonymous, is_idle_proxy, is_unanswered};
 
 const SPLIT_BRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Why a replica is not recovered.
+/// Why a recovery failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
@@ -50,15 +51,15 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Reads the directory of a stopped replica, and checks that no other member of its cluster runs. It changes only what
-    /// a start would repair too.
+    /// Reads a stopped replica's directory, and checks that no other member of its cluster is running. The only changes
+    /// are the repairs that a normal startup would make.
     ///
     /// # Errors
     /// [`RecoverError`]
     pub async fn examine(options: &Options, extra: &ExtraOptions) -> Result<Self, RecoverError> {
         let dir = options.dir.display();
         if DataDirectory::identify(&StdFs, &options.dir)?.is_none() {
-            return Err(RecoverError::Refused(format!("{dir} has no replica; correct the directory")));
+            return Err(RecoverError::Refused(format!("{dir} contains no replica data; check the path")));
         }
         let directory = DataDirectory::lock(&options.dir)?;
         let (sinks, errors) = error_sinks();
@@ -85,13 +86,14 @@ impl Survivor {
         for (address, other) in running(addresses, extra).await.map_err(RecoverError::Refused)? {
             if old_cluster.is_some_and(|old| other.statements.contains(&Statement::Ancestor(old))) {
                 return Err(RecoverError::Refused(format!(
-                    "the replica at {address} was already recovered: move this directory aside, and add this replica there"
+                    "the replica at {address} was already recovered: move this directory aside, and add this replica \
+                     to that cluster"
                 )));
             }
             if other.cluster_id.is_some() && other.cluster_id == *old_cluster {
                 return Err(RecoverError::Refused(format!(
-                    "the member at {address} runs. If a majority can run, start this replica as before. Otherwise stop all \
-                     members, and recover the one with the latest last entry"
+                    "the member at {address} is still running. If a majority can run, start this replica as before. \
+                     Otherwise stop all members, and recover the one with the latest last entry"
                 )));
             }
         }
@@ -128,7 +130,7 @@ impl fmt::Debug for Survivor {
     }
 }
 
-/// Asks the program at this address who it is.
+/// Asks the process at this address for its identity.
 async fn greet(
     connector: &dyn Connector,
     name: &str,
@@ -138,7 +140,7 @@ async fn greet(
     Ok(Introduction::said(&greeting.hello))
 }
 
-/// Returns the replicas that answer at these addresses. Fails if a program answers, and does not say who it is.
+/// Returns the replicas running at these addresses. Fails if a process responds without identifying itself.
 pub(super) async fn running(
     addresses: impl Iterator<Item = &String>,
     extra: &ExtraOptions,
@@ -160,7 +162,8 @@ pub(super) async fn running(
             Ok(other) => found.push((address, other)),
             Err(error) => {
                 return Err(format!(
-                    "a program answers at {address} ({error}); stop it, or pass the certificates"
+                    "cannot identify the process listening at {address} ({error}); stop it, or pass the TLS \
+                     certificates"
                 ));
             }
         }

@@ -1,5 +1,5 @@
-//! Keeps the replies that a waiting command may need. A follower takes each reply from its own state machine, so
-//! replies need no encoding.
+//! Buffers state machine replies until the callers that proposed the commands collect them. A follower takes each reply
+//! from its own state machine, so replies are never serialized.
 //!
 //! Invariant (reply is kept): a replica can apply an entry before it learns that the entry is its own. So it keeps
 //! the replies to all entries that it applies while a command waits.
@@ -12,7 +12,6 @@ use raft_core::types::EntryId;
 
 use super::lock;
 
-/// The replies that a waiting command may need.
 pub(super) struct Replies<R>(Mutex<State<R>>);
 
 struct State<R> {

@@ -1,4 +1,4 @@
-//! Answers the requests of other replicas.
+//! The server side of `protocol`: handles forwarded commands, membership changes and other requests from peers.
 
 use std::sync::Arc;
 
@@ -21,7 +21,6 @@ use super::versions::Versions;
 use crate::node::calls::forward::Forwarder;
 use crate::node::calls::{Handler, Message, Origin, Responder, Verdict};
 
-/// Executes the requests of other replicas.
 pub(super) struct Requests<M: StateMachine> {
     node: NodeHandle<M>,
     forwarder: Forwarder,
@@ -129,7 +128,7 @@ impl<M: StateMachine> Handler for Requests<M> {
 
 /// Sends a value as the head of a final answer.
 fn answer(responder: Responder, value: Option<impl Serialize>) {
-    let head = value.map(|value| postcard::to_stdvec(&value).expect("numbers are written to memory"));
+    let head = value.map(|value| postcard::to_stdvec(&value).expect("serializing to memory cannot fail"));
     responder.send(
         Verdict::Done { committed: None },
         Message { head: head.unwrap_or_default().into(), tail: Bytes::new() },

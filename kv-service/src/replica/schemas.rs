@@ -1,7 +1,9 @@
-//! Compares the shapes of the application's types with those in the directory and those of the other members.
+//! Detects incompatible changes to the application's command and state types. It compares their *shapes* (serialized
+//! layouts, see `shape`) with those recorded in the data directory and those of the other members.
 //!
-//! The directory has the shapes with which its data was written, and the last known shapes of each member. So a command
-//! is also checked against a member that is down. The check decides nothing in the log, and needs no cluster version.
+//! The directory records the shapes that its data was written with, and each member's last known shapes, so commands
+//! are checked even against members that are down. The check never affects how the log is applied, so it needs no
+//! cluster version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,12 +31,12 @@ use crate::node::data_dir::{SideFiles, SmallFile};
 /// The first command after a start waits at most this long for the shapes of a nearby member.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The pause before the next question to a member that has not answered.
+/// The delay before asking an unresponsive member again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const CONVERT: &str = "raise `VERSION`, and convert the earlier types in `old_version`";
 
-/// Returns the shapes of a version, if the program supports it.
+/// Returns the shapes of a version, if the binary supports it.
 #[derive(Clone, Copy)]
 pub(super) struct Reflection(pub(super) fn(u32) -> Option<Shapes>);
 
@@ -45,17 +47,17 @@ impl Reflection {
             return Some(reflection);
         }
         tracing::info!("changed types are not detected, because `ExtraOptions::check_types` is off");
-        // The replica still makes an empty offer, so that the members forget the shapes of its previous program.
+        // The replica still sends an empty set, so that the members forget the shapes of its previous binary.
         Some(Self(|_| None))
     }
 }
 
 pub(super) type ByVersion = BTreeMap<u32, Shapes>;
 
-/// The content of the file. The order of the fields is fixed.
+/// Field order is part of the file format.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Recorded {
-    /// The shapes of each program that has run in this directory, by its version.
+    /// The shapes of each binary that has run in this directory, by its version.
     own: ByVersion,
     members: BTreeMap<NodeId, ByVersion>,
 }
@@ -65,7 +67,7 @@ pub(super) fn record_in(files: &SideFiles, own: ByVersion) {
     files.store(SmallFile::Types, &Recorded { own, members: BTreeMap::new() });
 }
 
-/// A member whose shapes of one version are not those of this program.
+/// A member whose shapes for some version differ from this binary's.
 struct DifferingMember {
     id: NodeId,
     name: String,
@@ -77,14 +79,14 @@ struct DifferingMember {
 #[derive(Default)]
 struct State {
     recorded: Recorded,
-    /// The shapes of this program for each version that was needed.
+    /// This binary's shapes by version, traced on demand.
     traced: BTreeMap<u32, Option<Arc<Shapes>>>,
     others: Vec<DifferingMember>,
     /// The version of the cluster.
     current: u32,
-    /// Whether so many members misread this program's data that the remaining ones are no majority.
+    /// Whether the members that can read this binary's data fall short of a majority.
     is_outvoted: bool,
-    /// The members whose lack of a command is in the log.
+    /// The members already logged as not supporting a command.
     reported: BTreeSet<NodeId>,
 }
 
@@ -118,15 +120,14 @@ impl Schemas {
         state.traced.entry(version).or_insert_with(|| trace(version).map(Arc::new)).clone()
     }
 
-    /// The shapes of this program for these versions.
     pub(super) fn of_versions(&self, versions: impl IntoIterator<Item = u32>) -> ByVersion {
         let state = &mut lock(&self.state);
         let shapes = |version| Some((version, Shapes::clone(&*self.own(state, version)?)));
         versions.into_iter().filter_map(shapes).collect()
     }
 
-    /// Fails if the program misreads the data in the directory. The configurations are those of the newest snapshot and of
-    /// the end of the log.
+    /// Fails if the binary would misread the data in the directory. The configurations are those of the newest snapshot
+    /// and of the end of the log.
     pub(super) async fn check_directory(
         &self,
         snapshot: Option<&Configuration>,
@@ -150,7 +151,7 @@ impl Schemas {
             }
             has_data_of_newest = last >= self.newest;
         }
-        // Otherwise the program must first show that it can apply the log.
+        // Otherwise the binary must first show that it can apply the log.
         if !has_data_of_newest {
             self.record_own().await;
         }
@@ -171,9 +172,9 @@ impl Schemas {
         if let Some(misread) = changes.misread() {
             let remedy = if version == self.newest { CONVERT } else { "use its types in `old_version`" };
             return Err(format!(
-                "the program would misread the data of version {version}: {misread}. Start the earlier program, or \
-                 {remedy}. After a restore, check that the backup belongs to this application. \
-                 If no data has these types, remove {}",
+                "this binary would misread the data of version {version}: {misread}. Roll back to the previous \
+                 binary, or {remedy}. After a restore, check that the backup belongs to this application. If no data \
+                 has these types, remove {}",
                 self.file.path().display()
             ));
         }
@@ -183,7 +184,7 @@ impl Schemas {
         if *written == *own {
             return Ok(());
         }
-        // A member that has never told its shapes probably runs the program that this directory had.
+        // A member that never sent its shapes probably runs the binary that last ran in this directory.
         for member in members.members() {
             state
                 .recorded
@@ -204,7 +205,7 @@ impl Schemas {
         }
     }
 
-    /// The shapes that matter while the cluster has these members.
+    /// The *offer*: the shapes to send to peers under this configuration.
     pub(super) fn offer(&self, members: Option<&Configuration>) -> Bytes {
         let current = members.and_then(versions::of).unwrap_or(self.newest);
         encode(&self.of_versions([current, self.newest]))
@@ -220,7 +221,7 @@ impl Schemas {
         answer
     }
 
-    /// Why the replica with this answer to an offer must not join.
+    /// Checks the shapes that a joining replica returned, and gives the reason to reject it, if any.
     pub(super) fn objection(&self, answer: &[u8], members: &Configuration) -> Option<String> {
         let version = versions::of(members).unwrap_or(self.newest);
         let theirs = postcard::from_bytes::<ByVersion>(answer).ok()?.remove(&version)?;
@@ -232,7 +233,7 @@ impl Schemas {
         // The log can contain a variant once all members have it.
         let removed = changes.removed().filter(|_| state.others.iter().all(|other| other.shapes != theirs));
         let removed = removed.map(|removed| format!("is older than those of all members: {removed}"));
-        misread.or(removed).map(|reason| format!("the program {reason}"))
+        misread.or(removed).map(|reason| format!("the binary {reason}"))
     }
 
     async fn learn(&self, from: NodeId, theirs: ByVersion, forwarder: &Forwarder) {
@@ -293,7 +294,8 @@ impl Schemas {
                 while node.read_index().await.is_err() {
                     timeout(RETRY_DELAY, observed.changed()).await.unwrap_or(Ok(())).ok()?;
                 }
-                // Without a record, the start could not check the program, so only the other members contradict it.
+                // Without recorded shapes, nothing was checked at startup, so only the other members can reveal a
+                // mismatch.
                 self.exchanged().await;
                 if self.problem().is_none() {
                     self.record_own().await;
@@ -351,7 +353,7 @@ impl Schemas {
         if self.is_uniform.load(Ordering::Relaxed) {
             return Ok(());
         }
-        // The member can have got another program a moment ago.
+        // The member may just have been upgraded.
         let mut asked = BTreeSet::new();
         while let Some((id, refusal)) = self.refusal(command, version) {
             if !asked.insert(id) {
@@ -368,7 +370,7 @@ impl Schemas {
         let own = self.own(state, version)?;
         state.others.iter().filter(|other| other.version == version).find_map(|other| match other.misread {
             Some(_) => state.is_outvoted.then_some((other.id, ProposeError::Misread)),
-            // The own shape can be inexact, for a hand-written `Deserialize`.
+            // The local shape can be inexact if `Deserialize` is hand-written.
             None => (other.shapes.command.lacks(command) && !own.command.lacks(command))
                 .then_some((other.id, ProposeError::TooNew { version })),
         })
@@ -379,7 +381,7 @@ impl Schemas {
         let other = state.others.iter().find(|other| other.id == id && other.misread.is_none());
         if let Some(DifferingMember { name, .. }) = other.filter(|_| state.reported.insert(id)) {
             tracing::warn!(
-                "a command is refused, because the program of {name} lacks it: upgrade or remove that member"
+                "refused a command that the binary on {name} does not support: upgrade or remove that member"
             );
         }
     }
@@ -403,12 +405,13 @@ fn conflict(state: &State, version: u32) -> Option<String> {
     let DifferingMember { name, misread, .. } =
         state.others.iter().find(|other| other.version == version && other.misread.is_some())?;
     Some(format!(
-        "the program of {name} has other types for version {version} than this one, so they misread each other's data \
-         (there, {}). Run the same program on both. If data has the earlier types, {CONVERT}",
+        "the binary on {name} has other types for version {version} than this replica, so they misread each other's \
+         data (on that member, {}). Run the same binary on both. If data was written with the earlier types, \
+         {CONVERT}",
         misread.as_ref()?
     ))
 }
 
 fn encode(shapes: &ByVersion) -> Bytes {
-    postcard::to_stdvec(shapes).expect("plain data is written to memory").into()
+    postcard::to_stdvec(shapes).expect("serializing to memory cannot fail").into()
 }

@@ -1,4 +1,5 @@
-//! The shape of a type: what its bytes in postcard mean.
+//! A type's *shape* is the schema of its postcard encoding: its fields, their kinds and their order. Shapes are
+//! inferred from `Deserialize`, and compared to detect incompatible type changes.
 //!
 //! Postcard writes the fields of structs and tuples one after the other, and nothing for units and newtypes. So a shape
 //! has flat records, and two types with the same encoding have the same shape, except for the names.
@@ -123,7 +124,7 @@ impl Shapes {
         compare::changes("state", &self.state, &reader.state)
     }
 
-    /// How `reader` would read the data that a program with these shapes has written.
+    /// How `reader` would interpret data written with these shapes.
     pub(super) fn changes(&self, reader: &Self) -> Changes {
         let mut changes = self.command_changes(reader);
         let of_state = self.state_changes(reader);

@@ -1,8 +1,9 @@
 //! Runs an [`Application`] in simulated clusters, through crashes, partitions, disk faults and member changes.
 //!
-//! The simulation needs no runtime, socket or file, and a seed determines each run. It reports an application that
-//! is not deterministic, whose snapshots lose state, that panics, or that breaks an invariant of yours.
-//! [`Simulation::upgrade_from`] also tests the rolling upgrade from an earlier program.
+//! The simulation needs no runtime, socket or file, and a seed determines each run. It reports an application that is
+//! not deterministic, whose snapshots lose state, that panics, or that breaks an invariant of yours.
+//! [`Simulation::upgrade_from`] also tests the rolling upgrade from an earlier release of the application. Its reports
+//! call the two implementations the old and the new *program*.
 //!
 //! ```
 //! use kv_service::replica::Application;
@@ -100,15 +101,15 @@ pub struct Report {
     pub crashes: u64,
     /// How often a node has loaded a snapshot.
     pub restores: u64,
-    /// The runs of an [`Upgrade`] in which all nodes have got the new program, and the cluster its version.
+    /// The [`Upgrade`] runs in which all nodes were upgraded and the version was raised.
     pub upgrades: u64,
-    /// How often a node has returned to the old program.
+    /// Rollbacks to the old program.
     pub returns: u64,
-    /// How often a node with the new program has loaded a snapshot that the old program has written.
+    /// Snapshots written by the old program and loaded by the new one.
     pub restores_from_old: u64,
-    /// How often a node with the old program has loaded a snapshot that the new program has written.
+    /// Snapshots written by the new program and loaded by the old one.
     pub restores_from_new: u64,
-    /// The commands of the old version that were applied after the rise.
+    /// Old-version commands applied after the version was raised.
     pub late_commands: u64,
 }
 
@@ -130,11 +131,11 @@ pub enum Cause {
     Library,
     /// In an upgrade, the programs get different states or replies from a command of the old version.
     ChangedRule,
-    /// In an upgrade, a command that the old program lacks is proposed before the version has risen.
+    /// In an upgrade, a command that the old program lacks is proposed before the version is raised.
     NewCommand,
     /// In an upgrade, a program cannot read a command of the other one, or reads it with another meaning.
     ChangedCommand,
-    /// In an upgrade, a program cannot load a snapshot of the other one, or loads another state from it.
+    /// In an upgrade, one program cannot load the other's snapshot, or loads a different state from it.
     ChangedState,
     /// In an upgrade, the programs have different initial states.
     InitialState,

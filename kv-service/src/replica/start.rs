@@ -1,4 +1,4 @@
-//! Opens the directory of a replica, and starts its node and its tasks.
+//! Replica startup: opens the data directory, then starts the Raft node and the background tasks.
 
 use std::panic::resume_unwind;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The streams of applied commands and of leaders.
+//! Subscriptions to a replica's applied commands ([`Events`]) and to leader changes ([`Leaders`]).
 
 use std::fmt;
 use std::panic::resume_unwind;
@@ -63,8 +63,9 @@ impl<A: Application> Events<A> {
                     let entry = block.slice(known.next(), known.next());
                     self.known = Some(known.next());
                     if let Some(entry) = entry.entries().find(|entry| entry.kind == EntryKind::Normal) {
-                        let (_, command) =
-                            codec::<A>().decode(entry.payload).expect("the replica has decoded the command");
+                        let (_, command) = codec::<A>()
+                            .decode(entry.payload)
+                            .expect("the command decoded when it was applied");
                         return Some(Event::Command(entry.id.index, command));
                     }
                 }
@@ -118,7 +119,7 @@ pub struct Leadership {
     pub is_leader: bool,
 }
 
-/// The changes of the leader. A slow consumer gets only the newest one.
+/// A stream of leader changes. A slow consumer gets only the latest.
 #[derive(Debug)]
 pub struct Leaders {
     id: NodeId,

@@ -1,4 +1,5 @@
-//! Recognises the commands of this process in the log, so that a retry applies a command at most once.
+//! Deduplicates retries. Each command carries a unique *tag*, by which the proposing process recognises it in the log,
+//! so that it is applied at most once.
 //!
 //! ```text
 //! tag   process u64 | sequence u64

@@ -1,8 +1,9 @@
-//! The version of the application in a cluster.
+//! Tracks the cluster's application version, and raises it once a rolling upgrade is complete.
 //!
-//! The configuration has the version in the notes of its members, and before the first rise it is 1. The leader asks
-//! all members which version they allow, compares their states in the new form, and raises it in one change. The same change raises the cluster version to 4,
-//! so that programs with an earlier release of this crate, which ignore the notes, refuse to start.
+//! The version is stored in the member notes of the Raft configuration, and defaults to 1. The leader asks every member
+//! which version it allows, compares their states in the new format, and raises the version in one configuration
+//! change. That change also sets the cluster version to 4, so that binaries built on earlier releases of this crate,
+//! which ignore the notes, refuse to start.
 //!
 //! Invariant (raised first): a command gets a version only after the entry that raises it is committed. So the log has
 //! no command of a version that a member has not allowed.
@@ -32,23 +33,23 @@ use crate::node::reconfiguration::change_members;
 /// The cluster version of replicas whose application has version 1.
 pub(super) const FIRST_CLUSTER_VERSION: u32 = 3;
 
-/// The cluster version from which on the application can have a later version.
+/// The first cluster version that allows application versions above 1.
 pub(super) const VERSIONED_CLUSTER_VERSION: u32 = 4;
 
 /// The time between two attempts of the leader to raise the version.
 const RAISE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The time limit for a member to state its version.
+/// The timeout of a version request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time after which a silent member is reported as the obstacle of a rise. A restart is usually shorter.
+/// When an unresponsive member is reported as blocking the upgrade. A restart usually takes less time.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 
 /// How long a refused command is reported. A held version that no command needs is no problem.
 const REFUSAL_REPORT: Duration = Duration::from_secs(10);
 
 /// Returns `None` if the version has risen, but the notes are lost, as after `kvd recover`. Each replica then assumes
-/// the version of its program, because an earlier one could drop fields of the state.
+/// the version of its binary, because an earlier one could drop fields of the state.
 pub(super) fn of(members: &Configuration) -> Option<u32> {
     let noted =
         members.members().iter().filter_map(|member| postcard::from_bytes(members.note(member.id)).ok());
@@ -63,7 +64,7 @@ pub(super) fn notes(version: u32, members: impl Iterator<Item = NodeId>) -> BTre
 /// Version 1 has no note.
 pub(super) fn note(version: u32) -> Vec<u8> {
     if version > 1 {
-        postcard::to_stdvec(&version).expect("a number is written to memory")
+        postcard::to_stdvec(&version).expect("serializing to memory cannot fail")
     } else {
         Vec::new()
     }
@@ -110,7 +111,7 @@ struct Refusal {
     at: Instant,
 }
 
-/// Why the leader does not raise the version, although the programs allow it.
+/// Why the leader does not raise the version, although the binaries allow it.
 enum Obstacle {
     Silent {
         members: Vec<String>,
@@ -123,7 +124,7 @@ enum Obstacle {
 fn differing(difference: &Difference) -> String {
     format!(
         "the replicas would have different states after entry {} (one at {}): commands of the old version change a \
-         new field. Change it only if `apply_at` gets the new version. The old program can still return",
+         new field. Change it only if `apply_at` gets the new version. You can still roll back to the old binary",
         difference.index,
         difference.places()
     )
@@ -136,9 +137,9 @@ pub(super) struct Versions<M: StateMachine> {
     forwarder: Forwarder,
     comparison: Arc<Comparison<M>>,
     schemas: Arc<Schemas>,
-    /// Whether the cluster has reached the version of the program.
+    /// Whether the cluster has reached this binary's version.
     is_newest: AtomicBool,
-    /// Set after the first call has waited for a rise that was due.
+    /// Set once the first request has waited for a pending version increase.
     first_look: OnceCell<()>,
     refusal: Mutex<Option<Refusal>>,
     /// The obstacle for a version, and the term in which this replica has found it as the leader.
@@ -167,8 +168,8 @@ impl<M: StateMachine> Versions<M> {
         }
     }
 
-    /// A replica allows a rise only after it has applied the log, and while its state and its types agree with the
-    /// others. So a wrong program is noticed while the old one can still replace it.
+    /// A replica allows a newer version only after replaying the log, and while its state and types match the others'.
+    /// A faulty binary is thus caught while rollback is still possible.
     async fn allowed_here(&self) -> u32 {
         let checked = async {
             self.node.read_index().await.ok()?;
@@ -181,7 +182,8 @@ impl<M: StateMachine> Versions<M> {
         if is_checked && problem.is_none() { self.program.allowed } else { 1 }
     }
 
-    /// The answer of this replica. A leader that has found different states tells callers not to wait for the rise.
+    /// This replica's response to a version request. A leader that found divergence tells callers not to wait for an
+    /// upgrade.
     pub(super) async fn stated(&self) -> SupportedVersions {
         let term = self.forwarder.observed.borrow().term;
         let is_held = matches!(&*lock(&self.obstacle), Some((at, _, Obstacle::Different(_))) if *at == term);
@@ -216,7 +218,8 @@ impl<M: StateMachine> Versions<M> {
         poll
     }
 
-    /// Raises the version while this replica leads. Returns the reason if the cluster has become too new for this program.
+    /// Raises the version while this replica leads. Returns the reason if the cluster has become too new for this
+    /// binary.
     pub(super) async fn follow(&self) -> Option<String> {
         let (program, mut observed) = (self.program, self.node.observe());
         let is_due = |seen: &Observation| {
@@ -275,7 +278,7 @@ impl<M: StateMachine> Versions<M> {
         };
         *lock(&self.obstacle) = None;
         if change_members(&self.node, None, Instant::now(), plan).await.is_ok() {
-            tracing::info!(version, "raised the version of the application");
+            tracing::info!(version, "raised the application version");
         }
         RAISE_INTERVAL
     }
@@ -294,24 +297,24 @@ impl<M: StateMachine> Versions<M> {
             (_, version, Obstacle::Silent { members, since }) => (since.elapsed() >= UNRESPONSIVE_AFTER)
                 .then(|| {
                     let members = members.join(", ");
-                    format!("version {version} waits for an answer of {members}: start or remove that member")
+                    format!("the upgrade to version {version} is waiting for a response from {members}: start or remove \
+                         that member")
                 }),
             (_, version, Obstacle::Different(reason)) => {
-                Some(format!("the version does not rise to {version}, because {reason}"))
+                Some(format!("cannot upgrade to version {version}, because {reason}"))
             }
         }
     }
 
-    /// Returns the version, including each rise that was complete before the call. Once the cluster has the version of
-    /// the program, that needs no message.
+    /// Reads the version linearizably. Needs no round trip once the cluster is at this binary's version.
     pub(super) async fn current(&self, proposer: &Proposer<M>, deadline: Instant) -> Result<u32, ReadError> {
         if self.is_newest.load(Ordering::Relaxed) {
             return Ok(self.program.newest);
         }
         proposer.read(Consistency::Linearizable, |_, _| ()).await?;
         let before = self.at_least(1, deadline).await?;
-        // The first commands of a new cluster must not get the old rules. The digest of a large state delays the rise,
-        // so the command keeps half of its time.
+        // The first commands of a new cluster must not get the old rules. Digesting a large state delays the version
+        // increase, so wait for at most half of the command's timeout.
         let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         self.first_look.get_or_init(|| async { drop(self.wait_for_rise(before, halfway).await) }).await;
         let version = self.at_least(1, deadline).await?.min(self.program.newest);
@@ -341,7 +344,7 @@ impl<M: StateMachine> Versions<M> {
             return None;
         }
         Some(format!(
-            "a new command was refused, because {member} keeps the cluster at version {version}: run the new program \
+            "a new command was refused, because {member} keeps the cluster at version {version}: run the new binary \
              there without `hold_version`, and check its `problem()`"
         ))
     }

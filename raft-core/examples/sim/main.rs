@@ -76,8 +76,7 @@ fn run_many(args: &Args, seeds: Range<u64>) -> bool {
         }
     });
     let elapsed = began.elapsed();
-    let Results { reports, failures, marks } =
-        batch.results.into_inner().expect("no thread panics while it holds it");
+    let Results { reports, failures, marks } = batch.results.into_inner().expect("the lock is not poisoned");
     for (seed, (violation, trace)) in &failures {
         println!("seed {seed}: {violation}\n  {}", args.replay_command(*seed, *trace));
     }
@@ -119,13 +118,13 @@ fn work(args: &Args, batch: &Batch, end: u64) {
             // replay command needs.
             (violation, record_seed(seed, &plan).recording.trace_hash())
         });
-        let mut results = batch.results.lock().expect("no thread panics while it holds it");
+        let mut results = batch.results.lock().expect("the lock is not poisoned");
         match result {
             Ok(report) => results.reports.push(report),
             Err(failure) => drop(results.failures.insert(seed, failure)),
         }
     }
-    let mut results = batch.results.lock().expect("no thread panics while it holds it");
+    let mut results = batch.results.lock().expect("the lock is not poisoned");
     for (mark, count) in marks::take().into_iter().filter(|(_, count)| *count > 0) {
         *results.marks.entry(mark).or_default() += count;
     }

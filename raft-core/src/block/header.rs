@@ -48,7 +48,7 @@ impl BlockHeader {
         out.extend_from_slice(&self.first.0.to_le_bytes());
         out.extend_from_slice(&self.entries.to_le_bytes());
         out.extend_from_slice(&self.payload_bytes.to_le_bytes());
-        let runs = u32::try_from(self.runs.len()).expect("no more runs than entries, which are u32");
+        let runs = u32::try_from(self.runs.len()).expect("the run count is at most the entry count, a u32");
         out.extend_from_slice(&runs.to_le_bytes());
         for run in &self.runs {
             out.extend_from_slice(&run.first.0.to_le_bytes());

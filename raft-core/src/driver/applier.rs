@@ -48,17 +48,17 @@ pub(super) struct Applier<M: StateMachine> {
     is_at_request: bool,
     /// Whether all entries are applied in jobs, see [`StateMachine::durably_applied`].
     pub(super) is_on_disk: bool,
-    /// Whether the state is from before the start, and the log does not have all its entries as committed ones yet. The
-    /// members at its last entry are then unknown, so no snapshot is possible.
+    /// Whether the on-disk state is ahead of the commit index, as after a restart. The membership at its last entry is
+    /// then unknown, so no snapshot is possible.
     pub(super) is_ahead_of_log: bool,
     pub(super) freezes_in_background: bool,
     /// The snapshot that is due, until a job takes it.
     to_freeze: Option<SnapshotMeta>,
     /// The result of that job and its last entry, until the next flush.
     frozen: Option<(EntryId, Box<dyn SnapshotView>)>,
-    /// The waiting looks, each with the entry that it needs.
+    /// Pending background reads, each with the entry that it waits for.
     looks: Vec<(LogIndex, Look<M>)>,
-    /// Whether the newest job was one of looks. Entries then go first, so that looks cannot starve them.
+    /// Whether the last job ran background reads. Entries then go first, so that reads cannot starve them.
     has_looked: bool,
 }
 
@@ -114,7 +114,7 @@ impl<M: StateMachine> Applier<M> {
     }
 
     pub(super) fn push_look(&mut self, at: LogIndex, look: Look<M>) {
-        // Only a look that has waited for its entry pauses the later ones. Otherwise looks could starve them.
+        // Only a read that had to wait for its entry pauses later entries. Otherwise reads could starve them.
         self.looks.push((if at > self.applied.index { at } else { LogIndex::ZERO }, look));
     }
 
@@ -189,11 +189,11 @@ impl<M: StateMachine> Applier<M> {
         self.budget > 0 && self.cost_left > 0
     }
 
-    /// The last index that the next batch may apply. If a snapshot is about to become due, the batch stops at
-    /// the next aligned index, where the snapshot can be taken. It also stops at the entry of a look.
+    /// The last index that the next batch may apply. If a snapshot is about to become due, the batch stops at the next
+    /// aligned index, where the snapshot can be taken. It also stops at the entry that a background read waits for.
     fn boundary(&self) -> LogIndex {
         let blocks = if let Some(Job::Apply(blocks)) = self.queue.front() { &blocks[..] } else { &[] };
-        // Each batch on disk costs a sync, so it continues through the blocks that cannot make a snapshot due.
+        // Each batch on disk costs an fsync, so it continues through the blocks that cannot make a snapshot due.
         let (mut parts, mut bytes) = (blocks.chunks(if self.is_on_disk { 1 } else { usize::MAX }), 0);
         let snapshot = parts.find_map(|part| {
             bytes += payload_bytes(part);
@@ -203,7 +203,7 @@ impl<M: StateMachine> Applier<M> {
         looks.chain(snapshot).min().unwrap_or(LogIndex(u64::MAX))
     }
 
-    /// Whether a snapshot or a look needs the state exactly as it is.
+    /// Whether a snapshot or a background read needs the state exactly as it is.
     fn must_pause(&self) -> bool {
         let is_here = |(at, _): &(LogIndex, _)| *at == self.applied.index && *at > LogIndex::ZERO;
         self.is_snapshot_due() || self.looks.iter().any(is_here)

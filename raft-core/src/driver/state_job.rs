@@ -59,8 +59,8 @@ pub(super) fn restore(
     state.restore(reader)?;
     match state.durably_applied() {
         Some(found) if found != last && Some(found) != before => Err(format!(
-            "the snapshot of entry {last} contains the state after entry {found}: `freeze` must fix the state before it \
-             returns, so read from a transaction that begins lazily. Correct the program, and let a member with the \
+            "the snapshot of entry {last} contains the state after entry {found}: `freeze` must fix the state before \
+             it returns, so read from a transaction that begins lazily. Fix the application, and let a member with the \
              right state take a new snapshot"
         )
         .into()),

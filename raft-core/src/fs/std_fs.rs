@@ -1,4 +1,4 @@
-//! Implements the file system interface with the file system of the operating system.
+//! [`StdFs`], the real file system.
 
 use std::fs::{self, OpenOptions, TryLockError};
 use std::io;

@@ -31,8 +31,8 @@ use crate::types::{ClusterId, NodeId};
 
 /// The role of a member in elections and commits.
 ///
-/// Outside a joint configuration, every member is a `Voter`, `Learner` or `Promotable`. The other roles exist
-/// only while a change of the members is in progress.
+/// Outside a joint configuration, every member is a `Voter`, `Learner` or `Promotable`. The other roles exist only
+/// while a membership change is in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum MemberRole {
@@ -80,7 +80,7 @@ pub struct Member {
     pub id: NodeId,
     /// The role of the member.
     pub role: MemberRole,
-    /// The newest [cluster version](Configuration::cluster_version) that the member's program supports.
+    /// The newest [cluster version](Configuration::cluster_version) that the member's binary supports.
     pub newest_version: u32,
     /// The name that the operator has chosen. The name is unique, but not permanent: after the member has
     /// left, another member can use the name.
@@ -143,7 +143,7 @@ pub enum ConfigurationError {
         name: String,
     },
     /// The encoded configuration is truncated in the middle of a field.
-    #[error("configuration: {found} bytes end inside {field} (the entry or snapshot is damaged)")]
+    #[error("configuration: truncated in {field} after {found} bytes (the entry or snapshot is corrupt)")]
     Truncated {
         /// The incomplete field.
         field: &'static str,
@@ -151,7 +151,7 @@ pub enum ConfigurationError {
         found: usize,
     },
     /// A field has an invalid value.
-    #[error("configuration: {field} is {found} (written by a newer program, or damaged)")]
+    #[error("configuration: {field} is {found} (written by a newer binary, or corrupt)")]
     Field {
         /// The field with the invalid value.
         field: &'static str,

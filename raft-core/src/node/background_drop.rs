@@ -22,7 +22,7 @@ impl<T: Send + 'static> BackgroundDrop<T> {
     }
 
     pub(super) const fn get_mut(&mut self) -> &mut T {
-        &mut self.inner.as_mut().expect("only `drop` takes the value").0
+        &mut self.inner.as_mut().expect("the value is present until drop").0
     }
 }
 

@@ -37,7 +37,7 @@ impl Clock {
         Self { runtime_since: Some(Instant::now()) }
     }
 
-    /// Returns the processor time that the calling thread has used. In a simulation, work takes no time.
+    /// Returns the CPU time that the calling thread has used. In a simulation, work takes no time.
     pub(super) fn thread_time(self) -> Duration {
         match self.runtime_since {
             Some(_) => Duration::ZERO,

@@ -386,7 +386,7 @@ where
             self.spawn_state_job(job);
         }
         if let Some(reason) = self.driver.take_log_damage() {
-            tracing::error!(%reason, "an entry of the log is damaged; asking the other members for it");
+            tracing::error!(%reason, "a log entry is corrupt; requesting a copy from the other members");
         }
         while let Some((peer, index)) = self.driver.take_peer_loss() {
             self.metrics.peer_losses.add(1);

@@ -282,9 +282,9 @@ impl<M: StateMachine> NodeHandle<M> {
 
     /// Proposes a command. Returns its reply when the command is committed and applied on this node.
     ///
-    /// The call has no time limit while this node leads. If the node stops leading and does not learn the
-    /// outcome within one election timeout, the call returns [`ProposeError::Unknown`]. For a deadline, wrap
-    /// the call in a timeout. Dropping the future does not cancel the proposal, which may still be applied.
+    /// The call has no timeout while this node leads. If the node stops leading and does not learn the outcome within
+    /// one election timeout, the call returns [`ProposeError::Unknown`]. For a deadline, wrap the call in a timeout.
+    /// Dropping the future does not cancel the proposal, which may still be applied.
     ///
     /// # Errors
     /// [`ProposeError`]: each variant states whether the command may have been applied.
@@ -475,9 +475,9 @@ impl<M: StateMachine> NodeHandle<M> {
         status.await.ok()
     }
 
-    /// Lets `step` rearrange the memory of the state machine, on the node's task. `step` must be short, and must change
-    /// nothing that entries, reads or snapshots can see. Returns `None` while a background job has the state machine,
-    /// and if the node has stopped.
+    /// Runs housekeeping on the state machine, such as defragmenting its memory, on the node's task. `step` must be
+    /// short, and must change nothing that entries, reads or snapshots can see. Returns `None` while a background job
+    /// has the state machine, and if the node has stopped.
     #[doc(hidden)]
     pub async fn maintain<R: Send + 'static>(
         &self,

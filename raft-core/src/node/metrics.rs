@@ -41,8 +41,8 @@ pub struct Metrics {
     pub quorum: Histogram,
     /// Stage 4: from the commit until the state machine has executed the entry.
     pub apply: Histogram,
-    /// The processor time of each *turn* (iteration) of the node's loop. Heartbeats wait until a turn ends. A
-    /// value can be up to 1 ms too high, for example if the thread is preempted.
+    /// The CPU time of each *turn* (iteration) of the node's loop. Heartbeats wait until a turn ends. A value can be up
+    /// to 1 ms too high, for example if the thread is preempted.
     pub turn: Histogram,
     longest_turn_nanos: AtomicU64,
 }

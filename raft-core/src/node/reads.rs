@@ -1,4 +1,4 @@
-//! Holds the reads of a node, and answers a limited number of them in each turn of the loop.
+//! Queues a node's pending reads, and serves a bounded number in each *turn* (iteration) of the event loop.
 //!
 //! The applied state only advances. So a read keeps its consistency if it runs in a later turn.
 

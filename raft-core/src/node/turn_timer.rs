@@ -1,9 +1,9 @@
-//! Measures the processor time of the turns of a node's loop.
+//! Measures the CPU time of each *turn* (iteration) of a node's event loop.
 //!
-//! Reading the processor time of a thread is a system call, which costs as much as a short turn. So a short turn
-//! counts with its elapsed time, and successive turns share one reading.
+//! Reading a thread's CPU time takes a system call, which costs as much as a short turn. Short turns are therefore
+//! measured in elapsed time, and consecutive turns share one CPU time reading.
 //!
-//! Invariant (upper bound): a result is at least the processor time of its turn, and at most [`PRECISION`] more.
+//! Invariant (upper bound): a result is at least the CPU time of its turn, and at most [`PRECISION`] more.
 
 use std::thread::{self, ThreadId};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::time::Time;
 
 const PRECISION: Duration = Duration::from_millis(1);
 
-/// The processor time of a thread at a moment that is less than [`PRECISION`] before the start of a turn.
+/// A thread's CPU time, read less than [`PRECISION`] before a turn starts.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     at: Time,
@@ -43,7 +43,7 @@ impl TurnTimer {
 }
 
 impl Turn {
-    /// Returns the processor time of the turn.
+    /// Returns the CPU time of the turn.
     pub(super) fn end(self, now: Time, thread_time: impl FnOnce() -> Duration) -> Duration {
         let elapsed = now.saturating_since(self.began);
         if elapsed <= PRECISION {

@@ -1,7 +1,7 @@
-//! Asserts the order of the commit index, the applied index and the log, also in release builds.
+//! Runtime assertions on the commit index and the applied index. They also run in release builds.
 //!
-//! Invariant (indexes-advance): the commit index and the applied index never fall, and never pass the log.
-//! `[Raft Figure 2]` A violation panics before the caller gets the effects of the batch.
+//! Invariant (indexes-advance): the commit index and the applied index never decrease, and never exceed the last log
+//! index. `[Raft Figure 2]` A violation panics before the caller gets the effects of the batch.
 
 use crate::raft::server::Server;
 use crate::types::LogIndex;

@@ -310,7 +310,8 @@ impl Leader {
         response: HeartbeatResponse,
     ) {
         self.heard_from(server, from, response.read_seq);
-        // Only this response states the length of its promise. A correct peer echoes no time in the future.
+        // Only heartbeat responses say how long the peer promises not to vote. A correct peer never echoes a future
+        // time.
         let promised_at = response.promised_at(server.options.election_timeout);
         if let Some(progress) = self.progress.get_mut(from)
             && promised_at <= server.now

@@ -239,7 +239,8 @@ pub struct HeartbeatResponse {
 }
 
 impl HeartbeatResponse {
-    /// The message has no field for the length of the promise. An earlier time is safe for each leader that ignores it.
+    /// The message has no field for the promise's duration, so `sent_at` is backdated by that duration divided by this
+    /// number. An earlier time is safe for leaders that do not decode it.
     const BACKDATING: u32 = 1000;
 
     /// Returns the `sent_at` with which a follower promises `length`.

@@ -271,7 +271,7 @@ impl Cluster {
             let machine = self.nodes[place].running.as_ref().and_then(|running| running.driver.state());
             let Some(machine) = machine else { continue };
             let mut state = Vec::new();
-            machine.freeze().write_to(&mut state).expect("memory takes every write");
+            machine.freeze().write_to(&mut state).expect("writing to memory cannot fail");
             let what = || format!("the state of node {} differs from another node", place + 1);
             let expected = states.entry(machine.applied).or_insert_with(|| state.clone());
             Rule::StateMachineSafety.require(*expected == state, what)?;

@@ -108,7 +108,7 @@ impl Search {
         let first = self.report.states - level.len() as u64;
         let mut actions = Vec::new();
         for (state, number) in level.iter().zip(first..) {
-            let number = u32::try_from(number).expect("the memory ends before the numbers");
+            let number = u32::try_from(number).expect("memory runs out before the ids do");
             self.model.actions(state, &mut actions);
             let mut all_fit = true;
             for &action in &actions {

@@ -129,7 +129,7 @@ where
             for _ in 0..2 {
                 let mut later = Vec::new();
                 let is_written = view.write_to(&mut later).is_ok();
-                let found = "it gives other bytes later";
+                let found = "the frozen copy changed after later entries were applied";
                 check.require(is_written && later == at_once, MachineSentence::Frozen, found)?;
             }
             let is_same = written(&check, &machine)? == straight.state;
@@ -174,7 +174,7 @@ where
     let skipped = whole.replies.len() - end.replies.len();
     let mut pairs = (skipped + 1..).zip(whole.replies[skipped..].iter().zip(&end.replies));
     if let Some((index, (expected, found))) = pairs.find(|(_, (expected, found))| expected != found) {
-        let found = format!("entry {index} is answered {expected:?} and {found:?}");
+        let found = format!("entry {index} got different replies: {expected:?} and {found:?}");
         return Err(check.failure(sentence, found));
     }
     check.require(whole.state == end.state, sentence, "all replies are the same, but the states differ")

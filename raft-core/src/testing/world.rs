@@ -6,8 +6,8 @@
 //! 1. Faults occur.
 //! 2. A random quorum is repaired, and each other node gets a lasting fault. The quorum must serve requests
 //!    within a bounded time.
-//! 3. All nodes are repaired, and must reach the same state. Then the leader must keep its term during
-//!    harmless events, such as the isolation of one follower, and must work off a burst on narrow links.
+//! 3. All nodes are repaired, and must reach the same state. Then the leader must keep its term during harmless events,
+//!    such as the isolation of one follower, and must drain a burst of writes over low-bandwidth links.
 
 mod bandwidth;
 mod clients;

@@ -1,4 +1,4 @@
-//! The file of a backup.
+//! Reads and writes backup files.
 //!
 //! ```text
 //! MAGIC [8] | format u32 = 1 | length of the head u32 | head (postcard) | state | CRC-32 of all before it, u32
@@ -21,7 +21,7 @@ const FORMAT: u32 = 1;
 const START_BYTES: u64 = 16;
 const CHECKSUM_BYTES: u64 = 4;
 
-/// The order of the fields is fixed.
+/// Field order is part of the file format.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) last: EntryId,
@@ -29,7 +29,7 @@ pub(super) struct Head {
     pub(super) shapes: ByVersion,
 }
 
-/// The state in a file whose checksum is right.
+/// The state section of a file whose checksum was verified.
 pub(super) struct State {
     file: File,
     offset: u64,
@@ -95,7 +95,7 @@ fn write_checked(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::R
 
 pub(super) fn read(path: &Path) -> io::Result<(Head, State)> {
     let invalid = |reason: &str| io::Error::new(ErrorKind::InvalidData, reason);
-    let damaged = || invalid("is incomplete or damaged; copy the whole file, or use another backup");
+    let damaged = || invalid("is incomplete or corrupt; copy the whole file, or use another backup");
     let mut file = File::open(path)?;
     let covered = file.metadata()?.len().checked_sub(CHECKSUM_BYTES).filter(|bytes| *bytes >= START_BYTES);
     let covered = covered.ok_or_else(damaged)?;
@@ -105,7 +105,7 @@ pub(super) fn read(path: &Path) -> io::Result<(Head, State)> {
     let format = u32::from_le_bytes(take(&mut file)?);
     if format != FORMAT {
         return Err(invalid(&format!(
-            "has format {format} (expected {FORMAT}); use the program that has saved it"
+            "has format {format} (expected {FORMAT}); restore it with the binary that saved it"
         )));
     }
     let head_bytes = u32::from_le_bytes(take(&mut file)?);

@@ -1,4 +1,4 @@
-//! The answers of the members to one question, and what follows from them.
+//! Evaluates one comparison round: groups the members by the digest they returned, and decides whether they diverged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::replica::protocol::{Difference, DigestRequest};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(in crate::replica) struct Answer {
-    /// The entry that the member has reached. It has a digest only if that is the entry of the question.
+    /// The member's applied index. A digest is present only if this is the requested index.
     pub(super) applied: LogIndex,
     pub(super) fingerprint: Option<Fingerprint>,
     pub(super) took: Duration,
@@ -67,7 +67,7 @@ impl Round {
         self.answers.get(&id)?.fingerprint
     }
 
-    /// The names of the members that have not answered at the entry of the question.
+    /// The members that returned no digest for the requested index.
     pub(in crate::replica) fn missing(&self) -> Vec<String> {
         let has_answered =
             |id| self.answers.get(&id).is_some_and(|answer| answer.applied == self.question.at);

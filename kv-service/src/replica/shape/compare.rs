@@ -1,4 +1,4 @@
-//! Finds out how a type reads the bytes that another type has written.
+//! Schema compatibility: compares the writer's shape with the reader's, and lists the changes that would misread data.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -10,11 +10,11 @@ const SHOWN: usize = 3;
 /// The differences between two shapes. Each text names its field. Appended variants and wider integers are no change.
 #[derive(Debug, Default)]
 pub(in crate::replica) struct Changes {
-    /// The changes after which the reader gets other values than were written.
+    /// Changes that make the reader decode the wrong values.
     pub(super) misread: Vec<String>,
-    /// The changes that can be correct, such as new names. Data that the reader lacks fails to decode.
+    /// Changes that may be harmless, such as renames. Data that the reader does not support fails to decode.
     pub(super) doubtful: Vec<String>,
-    /// The last variants that the reader lacks. They are doubtful too.
+    /// Trailing variants missing from the reader. They also count as doubtful.
     pub(super) removed: Vec<String>,
     /// Whether a `String` has become a byte string, or the reverse.
     pub(in crate::replica) has_retyped_text: bool,
@@ -141,7 +141,9 @@ impl<'a> Pair<'a> {
         };
         match certain {
             Some(count) => {
-                self.changes.doubtful.push(format!("`{place}` has changed in a part whose shape is unknown"));
+                self.changes
+                    .doubtful
+                    .push(format!("`{place}` changed in a part that the type check cannot inspect"));
                 self.fields(place, &written[..count], &read[..count]);
             }
             None => self.fields(place, written, read),
@@ -169,7 +171,7 @@ impl<'a> Pair<'a> {
             for (old, new) in written.iter().zip(read) {
                 let place = joined(place, &old.path);
                 if !is_same(field_name(old), field_name(new)) {
-                    self.changes.doubtful.push(format!("`{place}` has another name"));
+                    self.changes.doubtful.push(format!("`{place}` was renamed"));
                 }
                 self.kinds(&place, &old.kind, &new.kind);
             }
@@ -220,7 +222,7 @@ impl<'a> Pair<'a> {
                 continue;
             };
             if !is_same(&new.name, name) {
-                self.changes.doubtful.push(format!("the variant `{name}` of `{place}` has another name"));
+                self.changes.doubtful.push(format!("the variant `{name}` of `{place}` was renamed"));
             }
             self.records(&format!("{place}::{name}"), old.record, new.record);
         }

@@ -1,4 +1,5 @@
-//! Hides the panics that a probe causes from the program, whose panic hook may report a crash or exit.
+//! Probing a `Deserialize` with sample values can panic. This module hides those panics from the application's panic
+//! hook, which might report a crash or exit.
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
@@ -8,7 +9,7 @@ thread_local! {
     static IS_PROBING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs a probe and ignores its panic. The hook that the program had at the first probe gets all other panics.
+/// Runs a probe and ignores its panic. All other panics go to the hook that was installed before the first probe.
 pub(super) fn contain(probe: impl FnOnce()) {
     static WRAP_HOOK: Once = Once::new();
     // A panic that aborts must keep its message, and a panicking thread cannot change the hook.

@@ -1,7 +1,7 @@
-//! Asks a type's `Deserialize` what it expects at one place.
+//! A fake serde `Deserializer` that discovers what a type expects at one position, such as a nested field.
 //!
-//! A probe follows one path into the type, notes the request at its end, and fails. So it needs no valid value, except
-//! for the earlier elements of a tuple. For those it tries a few samples.
+//! A *probe* follows one path into the type, records which `deserialize_*` method is called there, and aborts with an
+//! error. It needs valid values only to get past the earlier elements of a tuple, for which it tries a few samples.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -19,7 +19,7 @@ use super::{Kind, panics};
 const SAMPLES: [(&str, &[u8]); 4] =
     [("1", &[]), ("1", &[1; 16]), ("2000-01-01", &[1; 32]), ("http://localhost/", &[])];
 
-/// These limits end the samples of a recursive enum, and of a large array.
+/// These limits bound the samples for recursive enums and large arrays.
 const MAX_SAMPLE_DEPTH: u32 = 24;
 const MAX_SAMPLES: u32 = 500;
 
@@ -38,7 +38,7 @@ pub(super) enum Expected {
     Sequence(Identity),
     Map(Identity),
     Enum(Identity, &'static [&'static str]),
-    /// The answer to a name. The aliases of a field or variant have the same number.
+    /// The index that a field or variant name resolves to. Aliases share an index.
     Member(u64),
 }
 
@@ -124,7 +124,7 @@ impl<'a> Probe<'a> {
     fn sample<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
         let of = type_name::<S::Value>();
         let count = self.attempt.samples.replace(self.attempt.samples.get() + 1);
-        // With this strategy, a panic would end the program.
+        // With `panic = "abort"`, a panic would kill the process.
         if count >= MAX_SAMPLES || cfg!(panic = "abort") && !is_standard(of) {
             return Err(stop());
         }
@@ -143,7 +143,7 @@ impl<'a> Probe<'a> {
         }
     }
 
-    /// Returns the question for a name, if this is its struct or enum.
+    /// Returns the name lookup to perform, if this is the struct or enum that it targets.
     fn naming(self) -> Option<Chosen<'a>> {
         let name = self.attempt.name.filter(|_| matches!(self.goal, Goal::Path([])))?;
         Some(Chosen { key: Some(Key::Name(name)), inner: self })

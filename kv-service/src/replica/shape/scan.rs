@@ -1,4 +1,4 @@
-//! Checks whether a type can decode a value, with only the shape of the type.
+//! Checks encoded bytes against a shape, to tell whether another member's type could decode them.
 
 use super::{Kind, Shape};
 

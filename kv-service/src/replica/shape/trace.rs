@@ -1,4 +1,4 @@
-//! Builds the shape of a type from one probe for each of its places.
+//! Infers a type's shape by probing each of its fields, elements and variants in turn. See `probe`.
 
 use std::collections::BTreeMap;
 

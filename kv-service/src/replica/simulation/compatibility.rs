@@ -1,7 +1,8 @@
-//! Checks that two programs can share a cluster that has the old version, and names the mistake if they cannot.
+//! Compatibility checks for a simulated upgrade. The old and the new *program* (the two `Application` types) must be
+//! able to share a cluster at the old version. Each failure names the mistake and its fix.
 //!
-//! The states of the programs have different types. So each program loads the other one's snapshot, and compares it
-//! with its own state. That happens after each command, whether or not a node takes a snapshot there.
+//! Their state types differ, so each program loads the other's snapshot and compares the result with its own state.
+//! This happens after every command, whether or not a node takes a snapshot there.
 
 use std::sync::Arc;
 
@@ -81,7 +82,8 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         }
         if new > old && A::old_version(old).is_none() {
             let what = format!(
-                "the new program has version {new} and no conversions for version {old}, so it stops at the existing log"
+                "the new program has version {new} and no conversions for version {old}, so it cannot replay the \
+                 existing log"
             );
             let remedy =
                 "implement `Application::old_version`. That is necessary even if no type has changed";
@@ -184,8 +186,9 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         ];
         if Self::is_misread(&old_command, &new_command) {
             let what = format!(
-                "the programs read entry {index} as different commands, and have different {differing} after it: a field \
-                 or variant of the command is moved, removed or inserted before others, or a conversion is wrong"
+                "the programs read entry {index} as different commands, and have different {differing} afterwards: a \
+                 field or variant of the command was moved, removed or inserted before others, or a conversion is \
+                 wrong"
             );
             let remedy =
                 format!("{CONVERT_COMMAND}. If both commands mean the same, a rule in `apply` has changed");
@@ -196,8 +199,8 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
              applies the log with the new program loses or changes an acknowledged result"
         );
         let remedy = format!(
-            "implement `apply_at`, and keep the old rule if its `version` is {}. If the two commands or the two states \
-             above mean something else than you expect, correct their conversion instead",
+            "implement `apply_at`, and keep the old rule if its `version` is {}. If the two commands or the two \
+             states above are not what you expect, correct their conversion instead",
             Old::VERSION
         );
         self.blame(Self::mistake(Cause::ChangedRule, &what, &values, &remedy))
@@ -218,8 +221,8 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         let Err(reason) = codec::<A>().decode(&bytes) else { return Ok(bytes) };
         Err(Self::mistake(
             Cause::ChangedCommand,
-            "a command has a new field, or a field or variant is removed or moved: the new program cannot read a command \
-             of the old one, so it stops at the existing log",
+            "a command has a new field, or a field or variant is removed or moved: the new program cannot read a \
+             command of the old one, so it cannot replay the existing log",
             &[("old command", shown(&command)), ("error", format!("the command {reason}"))],
             CONVERT_COMMAND,
         ))
@@ -238,8 +241,8 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         let values = [("new command", shown(&command)), ("error", format!("the command {reason}"))];
         // Serde reports an unknown variant with a custom error.
         Err(if reason.contains(&postcard::Error::SerdeDeCustom.to_string()) {
-            let what = "a command is new, but is proposed while the cluster has the old version: the old program cannot \
-                        read it, so no replica can return to that program";
+            let what = "a command is new, but is proposed while the cluster has the old version: the old program cannot read \
+                 it, so no replica can roll back to that program";
             Self::mistake(Cause::NewCommand, what, &values, REFUSE_COMMAND)
         } else {
             let what = "the fields of a command have changed: the old program cannot read a command of the new one, so \
@@ -284,11 +287,11 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         ];
         self.blame(if name(command) == name(&returned) {
             let what = "the conversion of a command loses or changes a field: while the cluster has the old version, \
-                        `execute` applies another command than its caller has passed";
+                 `execute` applies a different command from the one passed to it";
             Self::mistake(Cause::ChangedCommand, what, &values, CONVERT_COMMAND)
         } else {
-            let what = "`to_old` turns a new command into one with another effect: while the cluster has the old version, \
-                        `execute` applies another command than its caller has passed";
+            let what = "`to_old` turns a new command into one with a different effect: while the cluster has the old \
+                 version, `execute` applies a different command from the one passed to it";
             Self::mistake(Cause::NewCommand, what, &values, REFUSE_COMMAND)
         })
     }

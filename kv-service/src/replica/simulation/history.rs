@@ -1,4 +1,5 @@
-//! The expected replies and states of one program in one run.
+//! The simulation's reference model: the expected replies and states of one `Application` type (a *program*) in one
+//! run.
 //!
 //! A history applies each command to a state of its own, which no snapshot ever replaces. Each node that runs the
 //! program must get the same reply and the same state.
@@ -18,7 +19,7 @@ use crate::replica::encoding::{UNSUPPORTED, encode, seal_entry};
 use crate::replica::ending::panic_text;
 use crate::replica::tags::TAG_BYTES;
 
-/// How often a log is repeated before a difference gets another cause. A hash map can have the same order by chance.
+/// How many replays it takes to rule out nondeterminism. A hash map can repeat its order by chance.
 pub(super) const REPEATS: usize = 16;
 
 const NOT_DETERMINISTIC: &str = "`apply` and the initial state must depend only on the commands. Do not iterate a \
@@ -121,7 +122,8 @@ impl<A: Comparable> History<A> {
                 shown(&command)
             ),
         })?;
-        let bytes = entry_bytes::<A>(&command, A::VERSION).expect("a program's own version has each command");
+        let bytes = entry_bytes::<A>(&command, A::VERSION)
+            .expect("every command exists in the program's own version");
         Ok((command, bytes))
     }
 

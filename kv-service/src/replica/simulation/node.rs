@@ -1,8 +1,8 @@
 //! Runs the application in the nodes of raft-core's simulator.
 //!
-//! The simulated entries contain only the number of a command, and the simulated snapshots only the number of
-//! applied commands. The witness has the real bytes. So a run does not depend on the application: not on the length
-//! of its commands, and not on the order in which a hash map is encoded.
+//! Simulated entries hold only a command number, and simulated snapshots only a count of applied commands; `witness`
+//! keeps the real bytes. A run's schedule is therefore independent of the application, including its command sizes and
+//! hash map order.
 
 use std::sync::Arc;
 use std::{fmt, io};

@@ -1,4 +1,4 @@
-//! Decides when the nodes of a run change their program, and when the version rises.
+//! Schedules a simulated rolling upgrade: when each node upgrades or rolls back, and when the version is raised.
 
 use raft_core::testing::dice::Dice;
 
@@ -11,7 +11,7 @@ const OLD_COMMANDS: [u64; 4] = [10, 40, 120, 600];
 /// The limit for the number of commands between two steps.
 const PAUSE: u64 = 12;
 
-/// The number of commands after the rise among which a proposal can still have the old version.
+/// For this many commands after the version is raised, a proposal can still carry the old version.
 const LATE_COMMANDS: usize = 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ impl Rollout {
         }
     }
 
-    /// Whether the next proposal has got its version before the rise.
+    /// Whether the next proposal was encoded before the version was raised.
     pub(super) fn is_late(&mut self, applied: usize) -> bool {
         self.risen_at.is_some_and(|risen_at| applied < risen_at + LATE_COMMANDS) && self.dice.chance(250)
     }

@@ -1,6 +1,6 @@
-//! The `Debug` text of commands, replies and states.
+//! Formats and normalises the `Debug` output of commands, replies and states for failure reports.
 //!
-//! No text decides whether a run fails. It only helps to choose the cause of a difference between two programs.
+//! This text never decides whether a run fails. It only helps to diagnose a difference between the old and new program.
 
 use std::any::type_name;
 use std::fmt::Debug;

@@ -17,12 +17,12 @@ use crate::replica::Application;
 /// A test of the upgrade from the program `Old` to the program `A`. [`Simulation::upgrade_from`] creates it.
 ///
 /// Each run starts with the old program on all nodes, and replaces it on one node after the other, during the usual
-/// faults. Some nodes return to the old program. When all nodes have the new one, the version rises, and the run
+/// faults. Some nodes roll back to the old program. When all nodes have the new one, the version rises, and the run
 /// continues with the commands of the new program.
 ///
-/// Until the rise, both programs apply each command, and each one must load its own state from the snapshot of the
-/// other. The simulation sees only the commands that the generators produce. So they must cover each variant and each
-/// rule, and give different values to different fields.
+/// Until the version is raised, both programs apply each command, and each one must load its own state from the
+/// snapshot of the other. The simulation sees only the commands that the generators produce. So they must cover each
+/// variant and each rule, and give different values to different fields.
 #[must_use = "call `run`"]
 #[non_exhaustive]
 pub struct Upgrade<Old: Application, A: Application> {
@@ -83,7 +83,7 @@ where
         Self { new: self.new.chart(path), ..self }
     }
 
-    /// Runs each seed. A run with few commands can end before the rise, see [`Report::upgrades`].
+    /// Runs each seed. A run with few commands can end before the version is raised, see [`Report::upgrades`].
     ///
     /// # Errors
     /// The first run that fails.

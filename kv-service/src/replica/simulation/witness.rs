@@ -1,8 +1,8 @@
-//! Holds the commands, the snapshots and the states of all nodes of one run, and checks each step of a node.
+//! The test oracle of a simulation run. The *witness* holds the real commands, snapshots and states of all nodes, and
+//! checks every step against the reference model in `history`.
 //!
-//! In an upgrade, the witness also changes the programs of the nodes. The other program loads the node's snapshot and
-//! applies the rest of the log, as at a start. The Raft node keeps running, so the steps of a run depend only on its
-//! seed.
+//! In an upgrade, it also switches nodes between the old and the new application. The incoming one loads the node's
+//! snapshot and replays the log, as at startup. The Raft node keeps running, so a run depends only on its seed.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -49,7 +49,7 @@ struct Record<Old: Application, A: Application> {
 }
 
 struct Upgrading<Old: Application, A: Application> {
-    /// Ends at the rise.
+    /// Ends when the version is raised.
     old: History<Old>,
     replies: Replies<Old, A>,
     rollout: Rollout,

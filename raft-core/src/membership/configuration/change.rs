@@ -1,6 +1,5 @@
-//! Calculates the next configuration for a change of the members. A change of one member needs no joint
-//! configuration. A change of several members may first need a joint configuration. `[Raft §6]`,
-//! `[Ongaro §4.1, §4.3]`
+//! Calculates the next configuration for a membership change. A change of one member needs no joint configuration. A
+//! change of several members may first need a joint configuration. `[Raft §6]`, `[Ongaro §4.1, §4.3]`
 //!
 //! Invariant (overlap): each quorum of a configuration and each quorum of the next one have a voter in
 //! common.
@@ -32,14 +31,14 @@ pub enum MemberChange {
     },
 }
 
-/// Further parts of a change, beside its list of [`MemberChange`].
+/// Optional settings of a membership change, in addition to its list of [`MemberChange`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ExtraChange {
     /// The configuration from which the caller has derived the change. If another configuration is in effect,
     /// the change fails with [`ChangeError::Outdated`].
     pub based_on: Option<Arc<Configuration>>,
-    /// New [notes](Configuration::note) of members, with at most 65,535 bytes each. Programs without this field
+    /// New [notes](Configuration::note) of members, with at most 65,535 bytes each. Binaries that predate this field
     /// cannot read a configuration with notes, so let a cluster version exclude them first.
     pub notes: BTreeMap<NodeId, Vec<u8>>,
 }
@@ -79,7 +78,7 @@ pub enum ChangeError {
     NoVoter,
     /// There would be too many members. Members that are being removed count towards the limit until the
     /// change is complete. Divide the change into several changes.
-    #[error("{found} members, with those that leave (expected at most {limit})")]
+    #[error("the change would need {found} members, counting those being removed (expected at most {limit})")]
     TooManyMembers {
         /// The number of members, including those that leave.
         found: usize,
@@ -97,17 +96,17 @@ pub enum ChangeError {
         limit: usize,
     },
     /// Another member has the same name, the name is empty, or a name or address is too long.
-    #[error("node {id}: its name is taken or empty, or a text is longer than 65535 bytes")]
+    #[error("node {id}: its name is taken or empty, or a name, address or note is longer than 65535 bytes")]
     BadText {
         /// The member whose name or address is invalid.
         id: NodeId,
     },
-    /// The member's program is too old for the formats that the cluster uses.
+    /// The member's binary is too old for the formats that the cluster uses.
     #[error(
-        "node {id} supports cluster versions up to {found} (expected at least {needed}): upgrade its program first"
+        "node {id} supports cluster versions up to {found} (expected at least {needed}): upgrade its binary first"
     )]
     TooOld {
-        /// The member whose program is too old.
+        /// The member whose binary is too old.
         id: NodeId,
         /// The newest cluster version that the member supports.
         found: u32,
@@ -243,7 +242,7 @@ impl Configuration {
             Member { role, ..member.clone() }
         });
         Self::new(self.cluster_version, members.collect())
-            .expect("a part of a checked list, with its incoming voters")
+            .expect("the new half of a valid joint configuration is valid")
             .with_notes(self.notes.clone())
     }
 }

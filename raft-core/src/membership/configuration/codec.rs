@@ -15,7 +15,7 @@ impl Configuration {
         let has_notes = !self.notes.is_empty();
         out.push(if has_notes { WITH_NOTES } else { WITHOUT_NOTES });
         out.extend_from_slice(&self.cluster_version.to_le_bytes());
-        let count = u16::try_from(self.members.len()).expect("checked by the gateway");
+        let count = u16::try_from(self.members.len()).expect("validated when the configuration was created");
         out.extend_from_slice(&count.to_le_bytes());
         for member in &self.members {
             out.extend_from_slice(&member.id.get().to_le_bytes());
@@ -23,7 +23,7 @@ impl Configuration {
             out.extend_from_slice(&member.newest_version.to_le_bytes());
             let texts = [&member.name, &member.peer_address, &member.client_address].map(String::as_bytes);
             for text in texts.into_iter().chain(has_notes.then(|| self.note(member.id))) {
-                let length = u16::try_from(text.len()).expect("checked by the gateway");
+                let length = u16::try_from(text.len()).expect("validated when the configuration was created");
                 out.extend_from_slice(&length.to_le_bytes());
                 out.extend_from_slice(text);
             }
@@ -39,9 +39,7 @@ impl Configuration {
 
     /// Decodes a configuration. `bytes` must contain nothing else.
     ///
-    /// # Errors
-    /// [`ConfigurationError`] names the invalid field. The bytes are damaged, or a newer program has written
-    /// them.
+    /// # Errors [`ConfigurationError`] names the invalid field. The bytes are corrupt, or a newer binary wrote them.
     pub fn decode(bytes: &[u8]) -> Result<Self, ConfigurationError> {
         let mut reader = Reader { bytes, at: 0 };
         let version = reader.array::<1>("layout version")?[0];

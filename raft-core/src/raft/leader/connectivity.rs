@@ -1,8 +1,8 @@
 //! A leader steps down if its heartbeats reach a quorum but its entries do not, as with a wrong MTU on its host.
 //! CheckQuorum misses this case, and a leadership transfer fails because the successor cannot catch up.
 //!
-//! The evidence is a connection that keeps failing while the peer answers heartbeats, has a working disk, and
-//! acknowledges nothing new. Time without a commit is no evidence, because a narrow link causes that too.
+//! The leader detects this from a connection that keeps failing while the peer answers heartbeats, has a working disk,
+//! and acknowledges nothing new. A long time without commits is not enough, because low bandwidth also causes that.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Compares the leader's disk with the disks of its peers.
+//! Detects a slow leader disk by comparing its write latency with the peers', so that leadership can move to a faster
+//! node.
 //!
 //! A leader answers a proposal only when the entry is durable on its own disk, so a slow disk of the leader
 //! delays every write. The leader measures the *latency* of each member: the time from the append of an entry
@@ -19,13 +20,13 @@ use crate::types::LogIndex;
 const FACTOR: u32 = 4;
 const MARGIN: Duration = Duration::from_millis(20);
 
-/// Fewer slow writes never move the leader.
+/// The minimum number of slow writes before a leadership transfer.
 const NEEDED_WINS: u8 = 4;
 
 /// The weight of the time in which the leader keeps up with a peer, see [`Advantage`].
 const PENALTY: u32 = 3;
 
-/// A comparison says nothing about an idle time that is longer than this.
+/// The longest idle gap that a comparison covers. After that, its result is stale.
 const MAX_GAP: Duration = Duration::from_secs(1);
 
 /// After its disk has hung for this many election timeouts, a leader also accepts a slow successor.

@@ -158,7 +158,7 @@ pub(in crate::raft) struct Probe {
     pub(super) sent_through: Option<LogIndex>,
     /// Whether an empty probe has asked for `sent_through`. Until then, a refusal at that index is outdated.
     pub(super) has_asked: bool,
-    /// For a peer with a hole, the `read_seq` that the first probe was the first message to carry.
+    /// For a peer with a corrupt entry, the new `read_seq` that the first probe carried.
     pub(super) read_seq: Option<u64>,
 }
 

@@ -120,7 +120,7 @@ impl LogTerms {
 
     /// Removes the entry at `from` and all entries after it.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
-        assert!(from > self.base.index, "the base stays");
+        assert!(from > self.base.index, "cannot truncate at or before the log's base");
         while self.runs.back().is_some_and(|run| run.first >= from) {
             self.runs.pop_back();
         }

@@ -1,4 +1,4 @@
-//! The origin of a linearizable read, and how the node answers it.
+//! Identifies who requested a linearizable read (a local caller or a follower), and routes the result back.
 
 use crate::error::ReadError;
 use crate::raft::effect::Effect;

@@ -1,7 +1,8 @@
-//! What a node remembers after it has stepped down because it could not replicate (`leader/connectivity.rs`).
+//! Backoff for a leader that steps down because it cannot replicate (`leader/connectivity.rs`).
 //!
-//! If the node soon leads again and has the same trouble, its successors have done no better. It then waits longer
-//! each time, so that leadership does not keep circling in a network that is broken everywhere.
+//! Its *patience* is how long it tolerates failing connections. If it is soon re-elected and has the same trouble, the
+//! other nodes did no better, so its patience grows. This keeps leadership from flapping when the whole network is
+//! broken.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ const MIN_PATIENCE: Duration = Duration::from_secs(5);
 const MAX_PATIENCE: Duration = Duration::from_mins(10);
 const BACKOFF_FACTOR: u32 = 3;
 
-/// A raised patience applies for this many times its length, in which the other voters can each have their turn.
+/// An increased patience lasts for this multiple of its duration, long enough for every other voter to try leading.
 const BACKOFF_LIFETIME: u32 = 6;
 
 #[derive(Clone, Copy, Debug)]

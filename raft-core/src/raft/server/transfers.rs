@@ -1,8 +1,8 @@
-//! What a node remembers of recent transfers of leadership, across terms and roles.
+//! Tracks recent leadership transfers, across terms and roles, to keep leadership from flapping between slow disks.
 //!
-//! Each voter sees each transfer, because the successor's request for votes is `forced`. So all voters become
-//! more patient with a slow disk after a transfer, and leadership does not circle among disks that are slow
-//! in turns. The request does not say why the leader has left, so an operator's transfers count too.
+//! After each transfer, a leader tolerates a slow disk for longer (its *patience*). All voters back off together,
+//! because each sees the successor's `forced` vote request. That request gives no reason, so manual transfers count
+//! too.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::types::NodeId;
 /// A transfer is *recent* for this long.
 const RECENT: Duration = Duration::from_mins(5);
 
-/// For how long a leader tolerates its slow disk after no, one, and more recent transfers.
+/// How long a leader tolerates its slow disk after zero, one, or several recent transfers.
 const PATIENCE: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(6), MAX_PATIENCE];
 pub(in crate::raft) const MAX_PATIENCE: Duration = Duration::from_mins(1);
 
@@ -55,7 +55,7 @@ impl fmt::Display for TransferCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Removed => f.write_str("this node is no longer a voter"),
-            Self::LogIsDamaged => f.write_str("the log of this node is damaged"),
+            Self::LogIsDamaged => f.write_str("this node's log is corrupt"),
             Self::DiskHangs => f.write_str("the disk of this node hangs"),
             Self::DiskIsFull => f.write_str("the disk of this node is full or nearly full"),
             Self::DiskIsSlow { own, peers } => write!(

@@ -1,4 +1,4 @@
-//! Lets an application run in a simulated cluster.
+//! The traits through which an application plugs its own state machine and commands into a simulated cluster.
 
 use std::fmt::Debug;
 

@@ -1,4 +1,4 @@
-//! Determines the kind, the hashes and the description of a message.
+//! Classifies, hashes and formats Raft messages for the simulator's traces and replays.
 
 use crate::fingerprint::{AsNamed, Mixer};
 use crate::raft::message::{AppendOutcome, Message};

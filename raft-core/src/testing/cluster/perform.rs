@@ -1,4 +1,4 @@
-//! Performs actions. Each action becomes an input of a node, or changes its disks or its clock.
+//! Executes the simulator's actions. Each becomes an input to a node, or changes its disks or its clock.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The actions that can change a cluster.
+//! The model checker's actions: the transitions from one cluster state to the next.
 
 use crate::types::LogIndex;
 

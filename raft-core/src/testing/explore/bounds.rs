@@ -1,4 +1,4 @@
-//! The limits of an exploration.
+//! The bounds that keep the model checker's state space finite.
 
 /// The events that an exploration allows, and how often they can happen.
 #[derive(Clone, Debug, PartialEq, Eq)]

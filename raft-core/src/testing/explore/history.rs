@@ -1,4 +1,4 @@
-//! The past events that the exploration needs for its checks.
+//! The past events that the model checker carries in each state to check the safety rules.
 
 use super::node::Node;
 use crate::block::EntryKind;

@@ -1,4 +1,4 @@
-//! Determines the possible actions in each state, and the state that follows each action.
+//! The model checker's transition function: the actions enabled in each state, and the state that each leads to.
 
 #[cfg(test)]
 mod tests;
@@ -125,7 +125,7 @@ impl Model {
         if history.crashes < bounds.crashes {
             for keeps in 0..=node.pending() {
                 let parts = [false, true].into_iter().filter(|part| !part || node.can_tear(keeps));
-                let keeps = u8::try_from(keeps).expect("few writes wait");
+                let keeps = u8::try_from(keeps).expect("the number of pending writes is small");
                 parts.for_each(|part| add(Event::Crash { keeps, part }));
             }
         }

@@ -1,4 +1,4 @@
-//! A node of the exploration: the real [`Raft`], a simulated disk, and a clock.
+//! A node in the model checker: the real [`Raft`], a simulated disk, and a clock.
 //!
 //! The clock advances only in steps of two sizes. A short step is a heartbeat interval. A long step exceeds
 //! every timeout. No search goes deep enough for the heartbeat intervals to add up to a timeout. Time

@@ -1,4 +1,4 @@
-//! The state of a cluster in a few bytes: numbers that refer to the tables of the model.
+//! The model checker's compact cluster state: a few ids that refer to the values interned in `tables`.
 
 pub(super) const NODES: usize = 5;
 pub(super) const MESSAGES: usize = 6;

@@ -31,7 +31,7 @@ impl<T> Interned<T> {
         if let Some(&number) = self.numbers.get(&own) {
             return number;
         }
-        let number = u32::try_from(self.values.len()).expect("the memory ends before the numbers");
+        let number = u32::try_from(self.values.len()).expect("memory runs out before the ids do");
         let prints = renamings.iter().map(|renaming| (self.fingerprint)(&value, renaming));
         self.prints.extend(prints.map(|print| print as u64));
         self.numbers.insert(own, number);

@@ -37,10 +37,12 @@ impl Counterexample {
         let earlier = |(number, _): &Edge| Some(trail[number.checked_sub(1)? as usize]);
         let path: Vec<Edge> = iter::successors(Some(last), earlier).collect();
         let mut steps = Vec::new();
-        let mut state = model.initial().expect("exploration began there");
+        let mut state = model.initial().expect("the search started from this state");
         for (_, action) in path.into_iter().rev() {
             // The last action fails, so it has no next state.
-            let next = model.apply(&state, action).map_or(state, |next| next.expect("it was possible"));
+            let next = model
+                .apply(&state, action)
+                .map_or(state, |next| next.expect("the action was enabled during the search"));
             steps.push(describe(model, &state, action) + &changes(model, &state, &next));
             state = next;
         }

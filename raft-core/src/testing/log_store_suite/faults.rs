@@ -31,12 +31,18 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Checked<bool> {
     session.submit(append([block(1, 6, 9)]));
     session.submit(with_vote(2, 2, append([block(2, 10, 11)])));
     let events = session.run()?;
-    let found = format!("a failed sync reports {events:?}, and leaves {} writes", session.queued.len());
+    let found = format!(
+        "after a failed sync, the store reported {events:?}, with {} writes still pending",
+        session.queued.len()
+    );
     let has_failed = matches!(events[..], [LogEvent::Failed(_)]);
     session.check.require(has_failed && session.queued.len() == 2, LogSentence::Poisoned, found)?;
     session.submit(append([block(2, 12, 12)]));
     let events = session.run()?;
-    let found = format!("after Failed it reports {events:?}, and {} writes not", session.queued.len());
+    let found = format!(
+        "after Failed, the store reported {events:?}, with {} writes still pending",
+        session.queued.len()
+    );
     session.check.require(events.is_empty() && session.queued.len() == 3, LogSentence::Poisoned, found)?;
     session.crash(Crash::POWER_CUT)?;
     Ok(true)
@@ -88,7 +94,10 @@ fn repair<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     session.write(truncate(21, [block(1, 21, 25)]))?;
     session.close();
     let recovered = session.open_again(LogSentence::Fills)?;
-    let found = format!("entry {index} was filled, but opening names {:?}", recovered.damaged);
+    let found = format!(
+        "entry {index} was repaired, but the reopened store reports {:?} as corrupt",
+        recovered.damaged
+    );
     session.check.require(recovered.damaged.is_empty(), LogSentence::Fills, found)?;
     session.expect_recovered(&recovered)?;
     expect_filled(&mut session, index, 25)?;

@@ -57,7 +57,7 @@ impl<H: LogHarness> Session<H> {
     }
 
     pub(super) fn store(&mut self) -> &mut H::Store {
-        self.store.as_mut().expect("a store is open between two calls of the session")
+        self.store.as_mut().expect("the store is open between session calls")
     }
 
     pub(super) fn submit(&mut self, write: Write) {
@@ -87,7 +87,7 @@ impl<H: LogHarness> Session<H> {
     /// Runs the store, and applies the writes that it reports as durable to the model. Returns all other
     /// events.
     pub(super) fn run(&mut self) -> Checked<Vec<LogEvent>> {
-        let store = self.store.as_mut().expect("a store is open between two calls of the session");
+        let store = self.store.as_mut().expect("the store is open between session calls");
         let events = self.harness.run(store);
         self.record_durable(events)
     }
@@ -132,7 +132,7 @@ impl<H: LogHarness> Session<H> {
     }
 
     pub(super) fn fail_next_sync(&mut self) -> bool {
-        let store = self.store.as_mut().expect("a store is open between two calls of the session");
+        let store = self.store.as_mut().expect("the store is open between session calls");
         self.harness.fail_next_sync(store)
     }
 
@@ -180,7 +180,7 @@ impl<H: LogHarness> Session<H> {
         let bytes: usize = blocks.iter().map(Block::encoded_bytes).sum();
         let complete = found.len() == expected.len();
         let fits = bytes <= max_bytes || blocks.len() == 1;
-        let sizes = format!("{} blocks, {bytes} bytes answer read {request:?}", blocks.len());
+        let sizes = format!("read {request:?} returned {} blocks with {bytes} bytes", blocks.len());
         self.check.require(fits && (complete || !found.is_empty()), LogSentence::MaxBytes, &sizes)?;
         self.check.require(complete || max_bytes < usize::MAX, LogSentence::Reads, sizes)
     }
@@ -211,7 +211,7 @@ impl<H: LogHarness> Session<H> {
             let shorter =
                 self.durable.compacted(now.prev()).filter(|_| now > first && now.prev() <= self.may_drop);
             let found = format!(
-                "it says Compacted with first entry {now}, where only entries through {} may be gone",
+                "the store reported Compacted with first entry {now}, but may only remove entries through {}",
                 self.may_drop
             );
             self.durable = shorter.ok_or_else(|| self.check.failure(LogSentence::Compaction, found))?;
@@ -225,7 +225,7 @@ impl<H: LogHarness> Session<H> {
         let request = self.ask(index, index, usize::MAX);
         let answer = self.answer(&request)?;
         let is_compacted = matches!(answer, Err(ReadFailure::Compacted { first: found }) if found == first);
-        let found = format!("{answer:?} answers a read at {index}, where {first} is the first entry there");
+        let found = format!("a read at {index} returned {answer:?}, but the log starts at {first}");
         self.check.require(is_compacted, LogSentence::Compacted, found)
     }
 
@@ -239,7 +239,7 @@ impl<H: LogHarness> Session<H> {
     }
 
     pub(super) fn close(&mut self) {
-        let store = self.store.take().expect("a store is open between two calls of the session");
+        let store = self.store.take().expect("the store is open between session calls");
         self.harness.close(store);
     }
 
@@ -257,7 +257,7 @@ impl<H: LogHarness> Session<H> {
     /// whether the store had reported all writes as durable before the crash, or `None` if the harness does
     /// not support crashes.
     pub(super) fn crash(&mut self, crash: Crash) -> Checked<Option<bool>> {
-        let store = self.store.take().expect("a store is open between two calls of the session");
+        let store = self.store.take().expect("the store is open between session calls");
         let Some(events) = self.harness.crash(store, crash) else { return Ok(None) };
         self.record_durable(events)?;
         let all_durable = self.queued.is_empty();

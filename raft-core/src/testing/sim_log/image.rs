@@ -1,4 +1,4 @@
-//! The data that a simulated log store has on its medium.
+//! The durable contents of a simulated log store: what survives a crash.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -41,6 +41,9 @@ fn the_same_everywhere<H: SnapshotHarness>(mut one: Session<H>, mut other: Sessi
     one.create(12)?;
     other.create(12)?;
     let (one, another) = (one.shipment()?, other.shipment()?);
-    let found = format!("two nodes make {:?} and {:?} of one state", one.info, another.info);
+    let found = format!(
+        "two nodes created different snapshots of the same state: {:?} and {:?}",
+        one.info, another.info
+    );
     other.check.require(one == another, SnapshotSentence::Canonical, found)
 }

@@ -11,7 +11,7 @@ pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H, shipment:
     unfinished(Session::open("receiving half a snapshot", fresh())?, shipment)?;
     wrong_chunks(Session::open("receiving chunks that do not fit", fresh())?, shipment)?;
     wrong_bytes(Session::open("receiving a flipped bit", fresh())?, shipment)?;
-    resume(Session::open("receiving a snapshot in two goes", fresh())?, shipment)
+    resume(Session::open("resuming a snapshot transfer", fresh())?, shipment)
 }
 
 fn whole<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) -> Checked {
@@ -19,7 +19,7 @@ fn whole<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) -> Ch
     session.receive(shipment)?;
     session.reopen(SnapshotSentence::Served)?;
     let sent_on = session.shipment()?;
-    let found = "a received snapshot is sent on with other bytes";
+    let found = "the store serves a received snapshot with different bytes";
     session.check.require(sent_on == *shipment, SnapshotSentence::Canonical, found)?;
     session.create(31)
 }
@@ -49,14 +49,14 @@ fn wrong_chunks<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment
         && refused(sink.write_chunk(0, &[&shipment.chunks[0][..], &[0]].concat()))
         && refused(sink.write_chunk(shipment.info.chunk_count(), &shipment.chunks[0]))
         && refused(sink.write_chunk(u64::MAX, &[]));
-    session.check.require(refused_all, SnapshotSentence::ChunkRefused, "one of them is taken")?;
+    session.check.require(refused_all, SnapshotSentence::ChunkRefused, "an invalid chunk was accepted")?;
     for number in 1..shipment.info.chunk_count() {
         sink.write_chunk(number, &shipment.chunks[number as usize]).map_err(|error| {
-            let found = format!("after wrong chunks, right ones fail too: {error}");
+            let found = format!("valid chunks fail after invalid ones: {error}");
             session.check.failure(SnapshotSentence::ChunkRefused, found)
         })?;
     }
-    let found = "finish takes a file without chunk 0";
+    let found = "finish accepts a file without chunk 0";
     session.check.require(refused(sink.finish()), SnapshotSentence::FinishRefused, found)?;
     drop(sink);
     session.expect_no_publish(&shipment.info)?;

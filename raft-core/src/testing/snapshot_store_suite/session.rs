@@ -83,7 +83,7 @@ impl<H: SnapshotHarness> Session<H> {
     }
 
     pub(super) fn store(&mut self) -> &mut H::Store {
-        self.store.as_mut().expect("a store is open between two calls of the session")
+        self.store.as_mut().expect("the store is open between session calls")
     }
 
     fn open_again(&mut self) -> Checked {
@@ -103,12 +103,12 @@ impl<H: SnapshotHarness> Session<H> {
     }
 
     pub(super) fn events(&mut self) -> Vec<SnapshotEvent> {
-        let store = self.store.as_mut().expect("a store is open between two calls of the session");
+        let store = self.store.as_mut().expect("the store is open between session calls");
         self.harness.run(store)
     }
 
     pub(super) fn fail_next_sync(&mut self) -> bool {
-        let store = self.store.as_mut().expect("a store is open between two calls of the session");
+        let store = self.store.as_mut().expect("the store is open between session calls");
         self.harness.fail_next_sync(store)
     }
 
@@ -153,7 +153,7 @@ impl<H: SnapshotHarness> Session<H> {
     /// Sends the missing chunks of a snapshot, which the store must accept. `only` limits their number.
     pub(super) fn send(&mut self, shipment: &Shipment, only: Option<usize>) -> Checked {
         shipment.send(self.store(), only).map_err(|error| {
-            let found = format!("a sound transfer is refused: {error}");
+            let found = format!("a valid transfer was refused: {error}");
             self.check.failure(SnapshotSentence::Resumed, found)
         })
     }
@@ -184,7 +184,7 @@ impl<H: SnapshotHarness> Session<H> {
             let nothing = store.source().is_none() && store.reader().is_none();
             return if nothing { Ok(()) } else { Err("an empty store has a source or a reader".into()) };
         };
-        let (meta, mut reader) = store.reader().ok_or("reader gives nothing")?;
+        let (meta, mut reader) = store.reader().ok_or("`reader` returned None")?;
         let (mut bytes, last) = (Vec::new(), info.meta.last);
         reader.read_to_end(&mut bytes).map_err(|error| format!("the reader fails: {error}"))?;
         if meta != info.meta || bytes != state(last.index.0) {
@@ -209,7 +209,7 @@ impl<H: SnapshotHarness> Session<H> {
 
     /// Closes the store, damages the snapshot at `index` if one is given, and opens the store again.
     pub(super) fn reopen_damaged(&mut self, index: Option<u64>) -> Checked {
-        let store = self.store.take().expect("a store is open between two calls of the session");
+        let store = self.store.take().expect("the store is open between session calls");
         self.harness.close(store);
         if let Some(index) = index {
             let copies = self.harness.damage(&state(index)[1000..1016]).unwrap_or(0);
@@ -226,7 +226,7 @@ impl<H: SnapshotHarness> Session<H> {
         crash: Crash,
         mut work: impl FnMut(&mut H::Store),
     ) -> Checked<Option<Vec<SnapshotEvent>>> {
-        let store = self.store.take().expect("a store is open between two calls of the session");
+        let store = self.store.take().expect("the store is open between session calls");
         let Some(events) = self.harness.crash(store, crash, &mut work) else { return Ok(None) };
         self.open_again()?;
         Ok(Some(events))
@@ -235,7 +235,7 @@ impl<H: SnapshotHarness> Session<H> {
 
 /// Reads all chunks of the newest snapshot. Fails if a chunk's length does not match the `SnapshotInfo`.
 fn ship(store: &impl SnapshotStore) -> Result<Shipment, String> {
-    let (info, mut source) = store.source().ok_or("source gives nothing")?;
+    let (info, mut source) = store.source().ok_or("`source` returned None")?;
     let mut chunks = Vec::new();
     for number in 0..info.chunk_count() {
         let bytes = source.read_chunk(number).map_err(|error| format!("the source fails: {error}"))?;

@@ -73,7 +73,7 @@ impl Sink {
 
     fn fail_if(&self, here: Failing) -> io::Result<()> {
         match self.fails == Some(here) {
-            true => Err(io::Error::other(format!("the test fails {here:?}"))),
+            true => Err(io::Error::other(format!("injected failure: {here:?}"))),
             false => Ok(()),
         }
     }

@@ -122,7 +122,7 @@ fn greeting<H: TransportHarness>(mut session: Session<H>) -> Checked {
         .position(|event| matches!(event, TransportEvent::Greeted { cluster_id } if *cluster_id == CLUSTER));
     let first = told.iter().position(|event| matches!(event, TransportEvent::Message { .. }));
     let is_greeted_first = greeted.is_some() && greeted < first;
-    session.check.require(is_greeted_first, Sentence::Greeted, format!("it was told {told:?}"))?;
+    session.check.require(is_greeted_first, Sentence::Greeted, format!("the node received {told:?}"))?;
     session.harness.transport(2).set_cluster(CLUSTER);
     session.configure(2, 1..=2);
     session.quiet();
@@ -157,7 +157,7 @@ fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
         let found = format!("{most} messages of {bytes} bytes and more are queued at a time");
         return Err(session.check.failure(Sentence::Bounded, found));
     };
-    let found = format!("a full queue is told as {refused:?}");
+    let found = format!("a full queue was reported as {refused:?}");
     let is_unavailable = matches!(refused, SendError::Unavailable { to } if to == id(2));
     session.check.require(is_unavailable, Sentence::Told, found)?;
     let sent = session.send(1, 2, heartbeat(1));
@@ -165,7 +165,10 @@ fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
     session.check.require(sent.is_ok(), Sentence::Lanes, found)?;
     let got = messages(&session.told(2));
     let heartbeat_at = got.iter().position(|(_, message)| *message == heartbeat(1));
-    let found = format!("of a full queue {} messages arrive, the heartbeat at {heartbeat_at:?}", got.len());
+    let found = format!(
+        "{} messages arrived from a full queue, with the heartbeat at position {heartbeat_at:?}",
+        got.len()
+    );
     session.check.require(heartbeat_at.is_some() && got.len() >= 2, Sentence::Arrives, found)
 }
 

@@ -52,7 +52,7 @@ impl<H: TransportHarness> Session<H> {
     /// whether the transfer was complete.
     fn ends(&mut self, offer: &SnapshotOffer, look: Option<&Look>) -> Checked<bool> {
         let (sent, received) = (ends(&self.told(1), 2, offer), ends(&self.told(2), 1, offer));
-        let found = format!("the sender was told of ends {sent:?}, the receiver of {received:?}");
+        let found = format!("the sender got the transfer results {sent:?}, and the receiver {received:?}");
         let is_once = sent.len() == 1 && received.len() == usize::from(look.is_some());
         self.check.require(is_once, Sentence::EndsOnce, found)?;
         let finished = look.is_some_and(|look| lock(look).finished);
@@ -60,7 +60,11 @@ impl<H: TransportHarness> Session<H> {
         let found = format!("complete is {sent:?} and {received:?}, but the sink has not finished");
         self.check.require(finished || !claims_complete, Sentence::TruthfulEnd, found)?;
         let more = ends(&self.told(1), 2, offer).len() + ends(&self.told(2), 1, offer).len();
-        self.check.require(more == 0, Sentence::EndsOnce, format!("{more} more ends are told later"))?;
+        self.check.require(
+            more == 0,
+            Sentence::EndsOnce,
+            format!("{more} extra transfer results were reported later"),
+        )?;
         Ok(sent[0] && received.iter().all(|complete| *complete))
     }
 }
@@ -142,8 +146,9 @@ fn second<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let ended = ends(&told, 2, &second);
     let offered = session.told(2).iter().any(|event| matches!(event, TransportEvent::SnapshotOffered { .. }));
     let other = !ends(&told, 2, &first).is_empty();
-    let found =
-        format!("the second ends with {ended:?}, was offered: {offered}, and the first ended by it: {other}");
+    let found = format!(
+        "the second transfer ended with {ended:?} (offered: {offered}, ended the first transfer: {other})"
+    );
     session.check.require(ended == [false] && !offered && !other, Sentence::OneAtATime, found)?;
     let (sink, look) = Sink::new(&first.info, &[], None);
     session.harness.transport(2).accept_snapshot(transfer, sink);
@@ -156,7 +161,7 @@ fn unknown_peer<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let offer = offer(20, 9_000);
     session.offer(9, &offer, None);
     let ends = ends(&session.told(1), 9, &offer);
-    session.check.require(ends == [false], Sentence::EndsOnce, format!("its ends are {ends:?}"))
+    session.check.require(ends == [false], Sentence::EndsOnce, format!("the transfer results are {ends:?}"))
 }
 
 /// The link breaks twice: first before the offer arrives, and then before the receiver accepts an offer.

@@ -1,5 +1,5 @@
-//! Checks that overload ends when its cause ends. The links become narrow, a steady load uses about a third of them,
-//! and one burst adds entries that each need more than an election timeout.
+//! Checks that a cluster recovers from congestion. The test limits link bandwidth, uses about a third of it for a
+//! steady load, and adds one burst of entries that each take more than an election timeout to send.
 
 use std::time::Duration;
 

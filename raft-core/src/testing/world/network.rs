@@ -1,4 +1,4 @@
-//! Determines which messages arrive, and when.
+//! The simulated network: decides which messages arrive, and when.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Tests that each turn of the loop is bounded, and that reads continue beside a long entry.
+//! Tests that each event loop iteration is bounded, and that reads are served while a slow entry is applied.
 
 use std::thread::{self, ThreadId};
 

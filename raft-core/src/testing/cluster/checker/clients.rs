@@ -1,4 +1,4 @@
-//! Checks the answers to clients.
+//! Checks the responses that simulated clients receive against what the cluster committed and applied.
 
 use super::Checker;
 use crate::driver::Applied;

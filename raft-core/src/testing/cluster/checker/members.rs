@@ -1,5 +1,5 @@
-//! Checks changes of the members. Only one change can happen at a time, and each new quorum must overlap each
-//! quorum of the previous configuration. `[Raft §6]`
+//! Checks membership changes. Only one change can happen at a time, and each new quorum must overlap each quorum of the
+//! previous configuration. `[Raft §6]`
 
 use std::sync::Arc;
 

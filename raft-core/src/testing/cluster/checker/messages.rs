@@ -1,4 +1,4 @@
-//! Checks that the data on disk supports each message that a node sends, and each match index of a leader.
+//! Checks that every message a node sends, and every match index a leader holds, is backed by data on disk.
 
 use super::{Checker, place_of};
 use crate::raft::Raft;
