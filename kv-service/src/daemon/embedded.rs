@@ -76,7 +76,6 @@ impl Node {
 
     async fn run(config: Config, has_ports: bool) -> Result<Self, StartError> {
         let mut config = NodeConfig::resolve(config, &ExtraSettings::default());
-        config.locate_data();
         // A node without ports has no callers to wait for.
         config.membership.creates_at_once = !has_ports;
         let threads = config.threads;

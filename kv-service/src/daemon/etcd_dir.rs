@@ -1,17 +1,16 @@
 //! Prepares the data directory of a node with `--etcd-folder`.
 
 use std::fmt::Display;
-use std::future::pending;
 use std::path::Path;
 
 use raft_net::connector::Listener;
 use tokio::sync::watch;
 
+use super::probes::ProbeResponder;
 use super::{CertificateFindings, Ports, StartError, certificates};
 use crate::config::NodeConfig;
 use crate::config::listen::Plan;
 use crate::node::layout::{self, Contents};
-use crate::server::waiting;
 use crate::takeover;
 use crate::takeover::preflight::{Objection, Preflight};
 
@@ -96,16 +95,10 @@ pub(super) async fn prepare(
     if layout::needs_takeover(&config.dir) {
         let note = watch::Sender::new(None);
         let connector = ports.network.connector();
-        let monitors = async {
-            let Some(listener) = metrics else { return pending().await };
-            waiting::answer(&mut **listener, &config.name, note.subscribe()).await
-        };
-        let taken = tokio::select! {
-            biased;
-            taken = takeover::run(&settings, (&*connector, &mut *ports.peer), &note) => taken,
-            never = waiting::answer_without_channels(&mut *ports.client, &config.name, note.subscribe()) => match never {},
-            never = monitors => match never {},
-        };
+        let client = &mut *ports.client;
+        let mut probes =
+            ProbeResponder { name: &config.name, client, metrics, note: &note, refuses_channels: true };
+        let taken = probes.during(takeover::run(&settings, (&*connector, &mut *ports.peer), &note)).await;
         taken.map_err(|reason| StartError::EtcdFolder { reason })?;
     } else {
         choose_layout(&config.dir, settings.nests)?;

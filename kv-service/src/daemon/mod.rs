@@ -18,13 +18,16 @@ mod etcd_lines;
 mod migration;
 mod notify;
 mod opening;
+mod plan;
 mod ports;
 mod preload;
+mod probes;
 pub(crate) mod recovery;
 mod signals;
 mod threads;
 
 use std::future::Future;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,7 +93,6 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
             if has_etcd_directory {
                 etcd_dir::prepare(&config, &mut ports, &mut metrics).await?;
             }
-            config.locate_data();
             Daemon::start(&Os, config, ports, metrics, workers).await
         };
         // A new node can wait for its peers without a time limit.
@@ -173,10 +175,11 @@ fn new_journal(host: &impl BackupHost, config: &NodeConfig) -> Journal {
 /// Starts to measure the memory, which the load of the store already needs.
 fn start_memory(
     config: &mut NodeConfig,
+    data_dir: &Path,
     workers: &Workers,
 ) -> Result<(Arc<Budget>, Arc<Memory>), StartError> {
     let budget = Budget::new(config.memory.request_bytes);
-    let is_on_tmpfs = config.memory.limit.is_some_and(|limit| limit.includes(&config.dir));
+    let is_on_tmpfs = config.memory.limit.is_some_and(|limit| limit.includes(data_dir));
     if is_on_tmpfs {
         tracing::info!(
             "the data directory is on tmpfs, so its log and snapshots count towards the memory limit"
@@ -197,8 +200,20 @@ fn start_archiver<H: BackupHost>(
     Shared { clock, workers, .. }: &Shared,
 ) -> Option<Archiver> {
     let (settings, journal) = archive?;
+    let settings = BackupConfig { data_dir: directory.path().to_owned(), ..settings };
     let fs = directory.fs().clone();
     Some(Archiver::start(host, fs, settings, node.clone(), journal, clock.clone(), workers))
+}
+
+fn new_server(
+    context: ServerContext,
+    client: Box<dyn Listener>,
+    metrics: Option<Box<dyn Listener>>,
+    limits: Connections,
+    policy: Policy,
+) -> Server {
+    let monitoring = metrics.map(|listener| Monitoring::new(listener, limits.monitors));
+    Server::new(context, client, limits.clients, limits.turned_away, policy, monitoring)
 }
 
 impl<F: Fs> Daemon<F> {
@@ -209,12 +224,14 @@ impl<F: Fs> Daemon<F> {
         mut metrics: Option<Box<dyn Listener>>,
         workers: Workers,
     ) -> Result<Self, StartError> {
+        let dir = host.locate_data(&config.dir);
         let channels = node::channels();
-        let (note, noted) = watch::channel(None);
+        let note = watch::Sender::new(None);
         let shared_settings = config.shared_settings();
-        let (budget, memory) = start_memory(&mut config, &workers)?;
+        let (budget, memory) = start_memory(&mut config, &dir, &workers)?;
         let Opening { directory, opened, local, profile, transport, ancestors, access, preloaded } =
-            Opening::of(host, &config, (&mut ports, &mut metrics), &channels.0, (&note, &memory)).await?;
+            Opening::of(host, &config, &dir, (&mut ports, &mut metrics), &channels.0, (&note, &memory))
+                .await?;
         let limits = Connections::of_process(config.network.max_clients, &config.network.listen_urls());
         let journal = config.backup.is_some().then(|| new_journal(host, &config));
         let shared = shared_state(host, &config, journal.as_ref(), (access, &memory), workers);
@@ -249,10 +266,10 @@ impl<F: Fs> Daemon<F> {
             connector: ports.network.connector(),
             log: log_stats,
             traffic,
-            dir: config.dir,
+            dir,
             files: directory.side_files(),
             ancestors,
-            note: noted,
+            note: note.subscribe(),
             shared,
             budget,
             memory,
@@ -262,31 +279,30 @@ impl<F: Fs> Daemon<F> {
             backup: archiver.as_ref().map(Archiver::health),
         }));
         let context = ServerContext { service: Arc::clone(&service), stopping: stop };
-        let monitoring = metrics.map(|listener| Monitoring::new(listener, limits.monitors));
-        let policy = Policy::new(config.policy);
-        let server =
-            Server::new(context, ports.client, limits.clients, limits.turned_away, policy, monitoring);
+        let server = new_server(context, ports.client, metrics, limits, Policy::new(config.policy));
         let peers = calls::Server::start(streams, Arc::clone(&service));
         let background =
             Box::pin(background::run(service.clone(), directory.fs().clone(), log_reserve, note));
-        let mut daemon =
-            Self { node, task, server, stopping, service, background, peers, archiver, directory };
-        daemon.await_bootstrap().await.map(|()| daemon)
+        let daemon = Self { node, task, server, stopping, service, background, peers, archiver, directory };
+        daemon.await_bootstrap().await
     }
 
     /// Lets the first clients wait in the backlog while a lone founder waits for callers, so that they get no error.
-    async fn await_bootstrap(&mut self) -> Result<(), StartError> {
+    async fn await_bootstrap(mut self) -> Result<Self, StartError> {
         let service::Parts { local, profile, .. } = self.service.parts();
         if local.cluster_id.is_some() || !Introduction::of(local).lists_only_itself() {
-            return Ok(());
+            return Ok(self);
         }
         let mut observed = self.node.observe();
+        let committed = observed.wait_for(|seen| seen.own_term_committed);
         tokio::select! {
-            _ = timeout(LONE_FOUNDER_WAIT + QUIET_START_TIME, observed.wait_for(|seen| seen.own_term_committed)) => Ok(()),
+            _ = timeout(LONE_FOUNDER_WAIT + QUIET_START_TIME, committed) => {}
             ended = &mut self.background => {
-                Err(StartError::Superseded { dir: self.directory.path().to_owned(), reason: ended.record(&self.directory, profile.words()) })
+                let reason = ended.record(&self.directory, profile.words());
+                return Err(StartError::Superseded { dir: self.directory.path().to_owned(), reason });
             }
         }
+        Ok(self)
     }
 
     /// Runs the node until `stop` completes, and then stops it. Returns an error if the node fails.

@@ -1,8 +1,15 @@
-//! The steps of a start before the consensus module runs. A failed start may have created the directory, repaired it
-//! after a crash, or recorded that its cluster has ended. It has changed nothing else in it.
+//! Opens the data directory before Raft starts: inspects it, derives a [`Plan`], and executes these steps in order.
+//!
+//! 1. Apply `--force-new-cluster`.
+//! 2. Give a new or restored node its identity, which may mean waiting for other nodes.
+//! 3. Open the log and the snapshots, and check with the other members that this node may still run.
+//! 4. Record the directory's format, and complete a pending recovery.
+//! 5. Wait for the store to load.
+//!
+//! Step 4 cannot be undone, so it follows the checks of step 3. If those fail, they have at most repaired the directory
+//! after a crash, or recorded that its cluster was recovered without this node.
 
-use std::future::pending;
-use std::path::absolute;
+use std::path::{Path, absolute};
 use std::sync::Arc;
 
 use raft_core::configuration::Configuration;
@@ -13,16 +20,18 @@ use raft_net::Local;
 use raft_net::connector::{Connector, Listener};
 
 use super::migration::Migration;
+use super::plan::{Facts, Flag, Load, Plan};
 use super::preload::Preload;
+use super::probes::ProbeResponder;
 use super::{Ports, StartError, access_file, recovery};
 use crate::config::{NodeConfig, Profile, Url};
 use crate::membership::newcomer::Start;
 use crate::membership::roster::{self, Details};
 use crate::memory::Memory;
 use crate::node::bootstrap::{self, Note};
-use crate::node::data_dir::{DataDirectory, Opened, Peers};
+use crate::node::data_dir::{DataDirectory, FolderError, Mark, Opened, Peers};
+use crate::node::network::Network;
 use crate::node::{Host, promise};
-use crate::server::waiting;
 use crate::store::{Preloaded, SharedAccess};
 
 /// A node whose identity is settled, with its open directory.
@@ -40,89 +49,94 @@ pub(super) struct Opening<F: Fs> {
 }
 
 impl<F: Fs> Opening<F> {
-    /// Can wait for other nodes without a time limit, and answers the probes on all ports meanwhile.
+    /// May wait indefinitely for other nodes or for memory, and answers health probes meanwhile.
     pub(super) async fn of(
         host: &impl Host<Fs = F>,
         config: &NodeConfig,
+        data_dir: &Path,
         (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
         sinks: &Sinks,
         (note, memory): (&Note, &Memory),
     ) -> Result<Self, StartError> {
-        let directory = host.lock(&config.dir)?;
-        let connector = ports.network.connector();
-        let mut profile = config.membership.clone();
-        let new_cluster = ClusterId(u128::from(host.seed()) << 64 | u128::from(host.seed()));
-        recovery::force_once(&directory, config, &connector, new_cluster).await?;
-        prepare(&directory, config, &profile, (ports, metrics), note).await?;
-        let log = &config.log;
-        look_ahead(&directory, config, &profile, &connector).await?;
-        let migration = Migration::examine(&directory)?;
-        let peers = Peers::among(&config.network.join, config.network.peer_address.as_str());
-        let is_recovered = !directory.recoveries()?.is_empty();
-        let preload = if is_recovered { None } else { Preload::start(&directory, memory) };
-        let mut opened = directory.open(log, sinks, peers)?;
-        let (mut local, members) = (
-            profile.introduce(local(config, opened.node_id, opened.cluster_id())),
-            opened.configuration().cloned(),
-        );
-        let connectors = ports.network.per_member.clone();
-        if let Some((connectors, members)) = connectors.as_ref().zip(members.as_ref()) {
-            connectors.follow(&Arc::new(Configuration::clone(members)));
+        let directory = host.lock(data_dir)?;
+        if !config.startup.others_are_lost {
+            // Any startup without the flag makes it usable again, even if the inspection fails.
+            directory.set_mark(Mark::Overridden, false)?;
         }
-        let ancestors = bootstrap::resume(
-            &directory,
-            members.as_ref(),
-            &mut local,
-            profile.rules(),
-            profile.words(),
-            &connector,
-        )
-        .await?;
+        let plan = Plan::new(inspect(&directory, config)?);
+
+        let connector = &ports.network.connector();
+        let new_cluster = ClusterId(u128::from(host.seed()) << 64 | u128::from(host.seed()));
+        recovery::force_once(plan, &directory, config, connector, new_cluster).await?;
+
+        let NodeConfig { name, log, membership: profile, .. } = config;
+        let mut probes =
+            ProbeResponder { name, client: &mut *ports.client, metrics, note, refuses_channels: false };
+        let start =
+            Start { directory: &directory, log, profile, connector, listener: &mut *ports.peer, note };
+        probes.during(start.prepare(|id| local(config, id, None))).await?;
+
+        look_ahead(&directory, config, profile, connector).await?;
+        let migration = Migration::examine(&directory)?;
+        let preload = match plan.load {
+            Load::Early => Preload::start(&directory, memory),
+            Load::AfterRecovery => None,
+        };
+        let peers = Peers::among(&config.network.join, config.network.peer_address.as_str());
+        let mut opened = directory.open(log, sinks, peers)?;
+        let mut local = profile.introduce(local(config, opened.node_id, opened.cluster_id()));
+        let members = opened.configuration().cloned();
+        let members = members.as_ref();
+        if let Some((connectors, members)) = ports.network.per_member.as_ref().zip(members) {
+            connectors.follow(&Arc::new(members.clone()));
+        }
+        let ancestors =
+            bootstrap::resume(&directory, members, &mut local, profile.rules(), profile.words(), connector)
+                .await?;
+
         migration.complete(&directory)?;
-        if is_recovered {
+        if plan.load == Load::AfterRecovery {
+            // The recovery needs the files to itself, and writes a new snapshot.
             drop(opened);
             recovery::complete(&directory, log)?;
             opened = directory.open(log, sinks, peers)?;
         }
-        announce(config, &opened, &local);
+
+        announce(config, data_dir, &opened, &local);
         promise::outlast_earlier(&directory.side_files(), &config.raft).await;
+        let mut profile = profile.clone();
         profile.has_moved = has_moved(&opened, &local, &profile);
-        let mut transport = migration.transport();
-        let is_encrypted = config.network.advertised().peer.is_encrypted();
-        warn_of_other_scheme(members.as_ref(), local.node_id, is_encrypted);
-        (transport.addresses_need_certificate, transport.connectors) = (is_encrypted, connectors);
-        transport.further_addresses = roster::peer_addresses;
+        let transport = transport_options(config, migration, &ports.network);
+        warn_of_other_scheme(members, local.node_id, transport.addresses_need_certificate);
         let access = access_file::load(directory.side_files(), &opened.recovered);
         let preloaded = match preload {
-            Some(preload) => {
-                preload.finish(&opened, &config.name, (&mut *ports.client, metrics), (note, memory)).await
-            }
+            Some(preload) => preload.finish(&opened, memory, &mut probes).await,
             None => None,
         };
         Ok(Self { directory, opened, local, profile, transport, ancestors, access, preloaded })
     }
 }
 
-/// Gives a new directory its identity, which can need other nodes.
-async fn prepare(
-    directory: &DataDirectory<impl Fs>,
-    config: &NodeConfig,
-    profile: &Profile,
-    (ports, metrics): (&mut Ports, &mut Option<Box<dyn Listener>>),
-    note: &Note,
-) -> Result<(), StartError> {
-    let connector = &ports.network.connector();
-    let start = Start { directory, log: &config.log, profile, connector, listener: &mut *ports.peer, note };
-    let monitors = async {
-        let Some(listener) = metrics else { return pending().await };
-        waiting::answer(&mut **listener, &config.name, note.subscribe()).await
-    };
-    tokio::select! {
-        biased;
-        prepared = start.prepare(|id| local(config, id, None)) => prepared,
-        never = waiting::answer(&mut *ports.client, &config.name, note.subscribe()) => match never {},
-        never = monitors => match never {},
-    }
+/// Collects the facts for the plan, without changing the directory.
+fn inspect(directory: &DataDirectory<impl Fs>, config: &NodeConfig) -> Result<Facts, FolderError> {
+    let force_new_cluster = Flag::of(config.startup.force_new_cluster, directory.has_mark(Mark::Forced)?);
+    let has_cluster = force_new_cluster == Flag::New
+        && matches!(DataDirectory::identify(directory.fs(), directory.path())?, Some((_, Some(_))));
+    Ok(Facts {
+        force_new_cluster,
+        others_are_lost: Flag::of(config.startup.others_are_lost, directory.has_mark(Mark::Overridden)?),
+        has_cluster,
+        was_refused: directory.has_mark(Mark::Refused)?,
+        has_pending_recovery: !directory.recoveries()?.is_empty(),
+    })
+}
+
+fn transport_options(config: &NodeConfig, migration: Migration, network: &Network) -> raft_net::ExtraOptions {
+    let mut options = migration.transport();
+    options.addresses_need_certificate = config.network.advertised().peer.is_encrypted();
+    options.connectors.clone_from(&network.per_member);
+    options.further_addresses = roster::peer_addresses;
+    options
 }
 
 /// Refuses a mistyped directory before it is opened.
@@ -186,7 +200,7 @@ fn local(config: &NodeConfig, node_id: NodeId, cluster_id: Option<ClusterId>) ->
     }
 }
 
-fn announce(config: &NodeConfig, opened: &Opened<impl Fs>, local: &Local) {
+fn announce(config: &NodeConfig, data_dir: &Path, opened: &Opened<impl Fs>, local: &Local) {
     opened.findings.trace();
     let state = opened.recovered.hard_state;
     let cluster_id =
@@ -207,7 +221,7 @@ fn announce(config: &NodeConfig, opened: &Opened<impl Fs>, local: &Local) {
         last_entry = %opened.recovered.last,
         recovered = %opened.findings,
         "node starting, with its data in {}",
-        absolute(&config.dir).unwrap_or_else(|_| config.dir.clone()).display()
+        absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned()).display()
     );
     let urls = config.network.advertised().client.of(&local.client_address);
     if let Some(url) = urls.iter().find(|url| url.starts_with("http")) {

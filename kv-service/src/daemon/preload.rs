@@ -2,21 +2,18 @@
 //!
 //! The load checks each page's checksum, and leaves the digest of the whole file to that verification.
 
-use std::future::pending;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use raft_core::fs::Fs;
 use raft_core::types::EntryId;
-use raft_net::connector::Listener;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use super::probes::ProbeResponder;
 use crate::memory::Memory;
-use crate::node::bootstrap::Note;
 use crate::node::data_dir::{DataDirectory, Opened, SNAPSHOTS};
-use crate::server::waiting;
 use crate::store::Preloaded;
 
 /// The time between two checks whether the load waits for memory.
@@ -47,16 +44,12 @@ impl Preload {
     pub(super) async fn finish(
         self,
         opened: &Opened<impl Fs>,
-        name: &str,
-        (clients, metrics): (&mut dyn Listener, &mut Option<Box<dyn Listener>>),
-        (note, memory): (&Note, &Memory),
+        memory: &Memory,
+        probes: &mut ProbeResponder<'_>,
     ) -> Option<Preloaded> {
         let verified = opened.newest_snapshot.last;
         let stored = opened.replay_bytes();
-        let monitors = async {
-            let Some(listener) = metrics else { return pending().await };
-            waiting::answer(&mut **listener, name, note.subscribe()).await
-        };
+        let note = probes.note;
         let explain = async {
             while !memory.activity().memory.is_waiting() {
                 sleep(PAUSE).await;
@@ -65,7 +58,7 @@ impl Preload {
             memory.estimate_need(loaded, stored.saturating_sub(loaded));
             tracing::error!("{}", memory.shortage());
             note.send_replace(Some(memory.shortage()));
-            tokio::join!(waiting::answer(clients, name, note.subscribe()), monitors).0
+            probes.run().await
         };
         let state = tokio::select! {
             biased;

@@ -1,7 +1,7 @@
 //! What a node needs from its machine, besides the network. The simulation of whole nodes has its own host.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use raft_core::fs::{Fs, StdFs};
 use raft_core::node::Clock;
@@ -16,6 +16,11 @@ pub(crate) trait Host {
     type Fs: Fs;
     type Log: LogStore + Send + 'static;
     type Snapshots: SnapshotStore + Send + 'static;
+
+    /// Returns the directory with the node's own files: `dir`, or a subdirectory if `dir` has etcd's layout.
+    fn locate_data(&self, dir: &Path) -> PathBuf {
+        dir.to_owned()
+    }
 
     /// Creates the data directory if it does not exist, and locks it.
     fn lock(&self, dir: &Path) -> Result<DataDirectory<Self::Fs>, FolderError>;
@@ -40,6 +45,11 @@ impl Host for Os {
     type Fs = StdFs;
     type Log = LogThread;
     type Snapshots = SnapshotThread<StdFs>;
+
+    #[cfg(feature = "server")]
+    fn locate_data(&self, dir: &Path) -> PathBuf {
+        super::layout::data(dir)
+    }
 
     fn lock(&self, dir: &Path) -> Result<DataDirectory, FolderError> {
         DataDirectory::lock(dir)

@@ -1,10 +1,4 @@
-//! Carries out `--force-new-cluster` and `--others-are-lost`. Operators forget flags, and supervisors repeat starts.
-//!
-//! Invariant (forced once): each of these flags acts only if the previous start lacked it. So a forgotten flag cannot
-//! split a cluster that has grown since, whether the flag has recovered the node or has found nothing to do.
-//!
-//! Invariant (a refusal lasts): a refused recovery stays refused until a start without the flag, or with the override.
-//! Otherwise one of the repeated starts would find the other members out of reach.
+//! Executes what the startup [`Plan`] says about `--force-new-cluster`, and records the flags for the next startup.
 
 use std::sync::Arc;
 
@@ -16,6 +10,7 @@ use raft_net::connector::Connector;
 use super::{Examined, RecoverError};
 use crate::backup::salvage;
 use crate::config::NodeConfig;
+use crate::daemon::plan::{Force, Plan};
 use crate::node::StartError;
 use crate::node::data_dir::{DataDirectory, Mark};
 use crate::store::MIN_SKIPPED;
@@ -24,56 +19,52 @@ const LASTING_REFUSAL: &str = "The refusal lasts until this node starts without 
     --force-new-cluster";
 
 pub(in crate::daemon) async fn force_once<F: Fs>(
+    plan: Plan,
     directory: &DataDirectory<F>,
     config: &NodeConfig,
     connector: &Arc<dyn Connector>,
     new_cluster: ClusterId,
 ) -> Result<(), StartError> {
-    let startup = &config.startup;
-    let overrides = startup.others_are_lost && !directory.has_mark(Mark::Overridden)?;
-    if startup.others_are_lost && !(overrides && startup.force_new_cluster) {
+    if plan.ignores_others_are_lost {
         tracing::warn!(
             "ignoring --others-are-lost, which acts only at its first start, and with --force-new-cluster: remove the flag. \
              To use it again, start once without both flags, and then with both"
         );
     }
-    if !startup.others_are_lost {
-        directory.set_mark(Mark::Overridden, false)?;
-    }
-    if startup.force_new_cluster {
-        if directory.has_mark(Mark::Forced)? {
+    match plan.force {
+        Force::NotRequested => {}
+        Force::IgnoreRepeated => {
             tracing::warn!(
                 "ignoring --force-new-cluster, because the last start had it too: remove the flag"
             );
-        } else if matches!(DataDirectory::identify(directory.fs(), directory.path())?, Some((_, Some(_)))) {
-            force(directory, config, overrides, connector, new_cluster).await?;
-        } else {
-            tracing::warn!(
-                "ignoring --force-new-cluster, because this node has no cluster yet. To run alone, list only this node in \
-                 --initial-cluster, also in a restore"
+        }
+        Force::IgnoreWithoutCluster => tracing::warn!(
+            "ignoring --force-new-cluster, because this node has no cluster yet. To run alone, list only this node in \
+             --initial-cluster, also in a restore"
+        ),
+        Force::Refuse => {
+            let reason = format!(
+                "nothing was changed: an earlier start has found that the cluster still works, or may work. \
+                 {LASTING_REFUSAL}. (If a majority is permanently lost, add --others-are-lost)"
             );
+            return Err(StartError::NotForced { reason });
+        }
+        Force::RecoverIfLost | Force::RecoverUnchecked => {
+            recover(plan.force, directory, config, connector, new_cluster).await?;
         }
     }
-    directory.set_mark(Mark::Forced, startup.force_new_cluster)?;
-    directory.set_mark(Mark::Overridden, startup.others_are_lost)?;
+    directory.set_mark(Mark::Forced, config.startup.force_new_cluster)?;
+    directory.set_mark(Mark::Overridden, config.startup.others_are_lost)?;
     Ok(directory.set_mark(Mark::Refused, false)?)
 }
 
-async fn force<F: Fs>(
+async fn recover<F: Fs>(
+    force: Force,
     directory: &DataDirectory<F>,
     config: &NodeConfig,
-    overrides: bool,
     connector: &Arc<dyn Connector>,
     new_cluster: ClusterId,
 ) -> Result<(), StartError> {
-    // Enforces invariant `a refusal lasts`.
-    if directory.has_mark(Mark::Refused)? && !overrides {
-        let reason = format!(
-            "nothing was changed: an earlier start has found that the cluster still works, or may work. \
-             {LASTING_REFUSAL}. (If a majority is permanently lost, add --others-are-lost)"
-        );
-        return Err(StartError::NotForced { reason });
-    }
     let failed = |error: RecoverError| {
         let mut reason = format!("{error}. To start as a member, remove --force-new-cluster");
         if error.is_corruption() {
@@ -82,7 +73,7 @@ async fn force<F: Fs>(
         StartError::NotForced { reason }
     };
     let examined = Examined::of(directory, &config.log, new_cluster, true).map_err(failed)?;
-    if !overrides {
+    if force == Force::RecoverIfLost {
         let listed = config.network.other_peers();
         if let Err(error) = examined.check_others(directory, &listed, connector).await {
             directory.set_mark(Mark::Refused, true)?;

@@ -1,0 +1,130 @@
+//! Decides from the flags and the data directory whether startup recovers the node from quorum loss, and how it loads
+//! the store. Does no I/O. Decisions that depend on other nodes are in [`crate::node::bootstrap`].
+//!
+//! Operators forget to remove `--force-new-cluster` and `--others-are-lost`, and supervisors restart a node that has
+//! failed. Marker files therefore record the flags and the outcome of the previous startup.
+//!
+//! Invariant (forced once): each of these flags takes effect only if the previous startup did not have it. A forgotten
+//! flag thus cannot split a cluster that has grown since, whether it recovered the node or found nothing to do.
+//!
+//! Invariant (a refusal lasts): a refused recovery stays refused until the node starts without `--force-new-cluster`, or
+//! with `--others-are-lost`. Otherwise, some automatic restart would find the other members unreachable and proceed.
+
+/// A recovery flag, compared with the previous startup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Flag {
+    Absent,
+    New,
+    Repeated,
+}
+
+impl Flag {
+    pub(super) const fn of(is_set: bool, was_set: bool) -> Self {
+        match (is_set, was_set) {
+            (false, _) => Self::Absent,
+            (true, false) => Self::New,
+            (true, true) => Self::Repeated,
+        }
+    }
+}
+
+/// Everything that the plan depends on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Facts {
+    pub(super) force_new_cluster: Flag,
+    pub(super) others_are_lost: Flag,
+    /// Whether the log belongs to a cluster. Inspected only if `--force-new-cluster` is new.
+    pub(super) has_cluster: bool,
+    /// Whether an earlier startup refused `--force-new-cluster`.
+    pub(super) was_refused: bool,
+    /// Whether `kvd recover` or an interrupted startup left a recovery to complete.
+    pub(super) has_pending_recovery: bool,
+}
+
+/// What to do about `--force-new-cluster`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Force {
+    NotRequested,
+    IgnoreRepeated,
+    IgnoreWithoutCluster,
+    Refuse,
+    /// Recover, unless the other members report that the cluster may still work.
+    RecoverIfLost,
+    RecoverUnchecked,
+}
+
+/// When to load the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Load {
+    /// In the background, while the log and the snapshot are verified.
+    Early,
+    /// After completing a recovery, which replaces the snapshot.
+    AfterRecovery,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Plan {
+    pub(super) force: Force,
+    pub(super) ignores_others_are_lost: bool,
+    pub(super) load: Load,
+}
+
+impl Plan {
+    pub(super) fn new(facts: Facts) -> Self {
+        let force = match facts.force_new_cluster {
+            Flag::Absent => Force::NotRequested,
+            Flag::Repeated => Force::IgnoreRepeated,
+            Flag::New if !facts.has_cluster => Force::IgnoreWithoutCluster,
+            Flag::New if facts.others_are_lost == Flag::New => Force::RecoverUnchecked,
+            // Enforces invariant `a refusal lasts`.
+            Flag::New if facts.was_refused => Force::Refuse,
+            Flag::New => Force::RecoverIfLost,
+        };
+        let ignores_others_are_lost = match facts.others_are_lost {
+            Flag::Absent => false,
+            Flag::New => force == Force::NotRequested,
+            Flag::Repeated => true,
+        };
+        let recovers = matches!(force, Force::RecoverIfLost | Force::RecoverUnchecked);
+        let load = if recovers || facts.has_pending_recovery { Load::AfterRecovery } else { Load::Early };
+        Self { force, ignores_others_are_lost, load }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Flag::{Absent, New, Repeated};
+    use super::*;
+
+    #[test]
+    fn the_flags_and_the_directory_determine_the_plan() {
+        let member = Facts {
+            force_new_cluster: Absent,
+            others_are_lost: Absent,
+            has_cluster: true,
+            was_refused: false,
+            has_pending_recovery: false,
+        };
+        let empty = Facts { has_cluster: false, ..member };
+        let refused = Facts { was_refused: true, ..member };
+        let recovered = Facts { has_pending_recovery: true, ..member };
+        for (directory, force_new_cluster, others_are_lost, force, ignores_others_are_lost, load) in [
+            (member, Absent, Absent, Force::NotRequested, false, Load::Early),
+            (member, Absent, New, Force::NotRequested, true, Load::Early),
+            (member, New, Absent, Force::RecoverIfLost, false, Load::AfterRecovery),
+            (member, New, New, Force::RecoverUnchecked, false, Load::AfterRecovery),
+            (member, New, Repeated, Force::RecoverIfLost, true, Load::AfterRecovery),
+            (member, Repeated, New, Force::IgnoreRepeated, false, Load::Early),
+            (empty, New, New, Force::IgnoreWithoutCluster, false, Load::Early),
+            (refused, Absent, Absent, Force::NotRequested, false, Load::Early),
+            (refused, New, Absent, Force::Refuse, false, Load::Early),
+            (refused, New, Repeated, Force::Refuse, true, Load::Early),
+            (refused, New, New, Force::RecoverUnchecked, false, Load::AfterRecovery),
+            (recovered, Absent, Absent, Force::NotRequested, false, Load::AfterRecovery),
+            (recovered, Repeated, Absent, Force::IgnoreRepeated, false, Load::AfterRecovery),
+        ] {
+            let facts = Facts { force_new_cluster, others_are_lost, ..directory };
+            assert_eq!(Plan::new(facts), Plan { force, ignores_others_are_lost, load }, "{facts:?}");
+        }
+    }
+}
