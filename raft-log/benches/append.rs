@@ -2,7 +2,7 @@
 //! disk, a loop overwrites a file of zeros, with one write and one fdatasync at a time. Each write has as
 //! many pages as a batch of the log. The measurements of the log and of the disk alternate within one run.
 //!
-//! `cargo bench -p raft-log [-- FOLDER]`: FOLDER is on the disk to measure. The default is the directory for
+//! `cargo bench -p raft-log [-- DIR]`: DIR is on the disk to measure. The default is the directory for
 //! temporary files.
 
 use std::fs::File;

@@ -1,7 +1,7 @@
 //! Measures the latency of single appends over several segments, to show whether the log pauses at the end of
 //! a segment.
 //!
-//! `cargo bench -p raft-log --bench rotation [-- FOLDER]`: measures the disk that holds FOLDER. The default
+//! `cargo bench -p raft-log --bench rotation [-- DIR]`: measures the disk that holds DIR. The default
 //! is the directory for temporary files. Needs 768 MiB of free space.
 
 use std::path::PathBuf;

@@ -80,8 +80,8 @@ struct PendingWork<F: Fs> {
     /// Segments to remove, oldest first.
     unneeded: VecDeque<Arc<Segment<F>>>,
     spare: Need,
-    /// Whether the application has set the reserve since the last check of the spare file. Compaction is no reason
-    /// for that check: it coincides with the removal of a snapshot, whose bytes are briefly neither reusable nor free.
+    /// Whether the application has set the reserve since the last check of the spare file. Compaction does not
+    /// trigger that check: it coincides with the removal of a snapshot, whose bytes are briefly neither reusable nor free.
     has_new_reserve: bool,
     /// The error from a failed removal of a segment. The writer picks it up in `check` and reports it.
     failure: Option<IoFailure>,
@@ -214,12 +214,12 @@ impl<F: Fs> Background<F> {
         };
         let spare = freed.and_then(|()| self.extend_spare(files, reserve));
         let need = spare.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot create the next segment in advance; the log will retry");
+            tracing::warn!(%error, "cannot preallocate the next log segment; will retry");
             self.0.stats.failed_preparations.add(1);
             Need::Nothing
         });
         let pending = &mut *lock(&self.0.pending);
-        // An order that has arrived during this step stays, because the reserve may have changed.
+        // Keep a request that arrived during this step, because the reserve may have changed.
         if pending.spare == Need::Nothing {
             pending.spare = need;
         }
@@ -359,22 +359,21 @@ impl<F: Fs> Background<F> {
         let Some(spare) = &mut files.spare else { return };
         let length = if spare.length() < self.0.usual { 0 } else { self.0.usual };
         if let Err(error) = spare.shorten(length) {
-            tracing::warn!(%error, "cannot give back the room of an unfinished segment");
+            tracing::warn!(%error, "cannot truncate a partly preallocated log segment");
             self.0.stats.failed_preparations.add(1);
             files.spare = None;
         }
     }
 
     /// Returns `Ok(None)` if `written` is a disk-full error. In that case, the caller must keep the data and
-    /// write all of it again later, because the kernel does not write the data again after a failed sync.
+    /// write all of it again later, because the kernel does not write the data again after a failed fsync.
     pub(crate) fn unless_full<T>(&self, written: Result<T, IoFailure>) -> Result<Option<T>, IoFailure> {
         let written = none_if_full(written)?;
         self.report(|full| full.write = written.is_none());
         Ok(written)
     }
 
-    /// Applies `change` to [`DiskFullFlags`], the flags for the operations that ran out of disk space. Sends an event
-    /// if the disk has become full or has free space again.
+    /// Updates the flags, and sends an event if the disk has become full or has free space again.
     fn report(&self, change: impl FnOnce(&mut DiskFullFlags)) {
         let full = &mut *lock(&self.0.full);
         let was_full = full.is_any();
@@ -382,9 +381,9 @@ impl<F: Fs> Background<F> {
         if full.is_any() != was_full {
             let dir = self.0.directory.path.display();
             if was_full {
-                tracing::info!(%dir, "the disk has room again");
+                tracing::info!(%dir, "the disk has space for the log again");
             } else {
-                tracing::warn!(%dir, "the disk has no room for the log; free some space");
+                tracing::warn!(%dir, "not enough disk space for the log; free some space");
             }
             (self.0.sink)(LogEvent::Full(!was_full));
         }

@@ -1,5 +1,5 @@
 //! The byte layout of a batch: one header, and the blocks of entries that share it. A *mark* is a batch
-//! without blocks, and a *fill* is a batch that repairs damaged entries.
+//! without blocks, and a *fill* is a batch that repairs corrupt entries.
 //!
 //! ```text
 //!  0 magic "RLB1"          4 header CRC-32 u32 (over the place and bytes 8..72, XOR the salt)
@@ -31,7 +31,7 @@
 //! the next recovery rejects the stale batch.
 //!
 //! Invariant (identity): header and table have their own checksums, so that the index and term of an entry
-//! stay readable when its payload is damaged.
+//! stay readable when its payload is corrupt.
 
 #[cfg(test)]
 mod tests;
@@ -61,7 +61,7 @@ pub enum BatchKind {
     Append = 1,
     /// Removes all entries after the base of the batch, then appends the entries of the batch.
     Truncate = 2,
-    /// Replaces damaged entries by entries with the same index and term. Does not truncate the log. Each
+    /// Replaces corrupt entries by entries with the same index and term. Does not truncate the log. Each
     /// contiguous range of entries needs its own batch.
     Fill = 3,
     /// Removes all entries of the log, which then starts after the base of the batch.
@@ -99,7 +99,7 @@ pub enum BatchFault {
         /// The first four bytes of every batch.
         expected: u32,
     },
-    /// The header is torn or damaged, or it was written for another node, segment or offset.
+    /// The header is torn or corrupt, or it was written for another node, segment or offset.
     #[error("batch header checksum is {found:#010x} (expected {expected:#010x})")]
     HeaderChecksum {
         /// CRC-32 computed from node id, segment number, offset and the header bytes.
@@ -107,7 +107,7 @@ pub enum BatchFault {
         /// CRC-32 stored in the header.
         expected: u32,
     },
-    /// The block headers and tables are torn or damaged.
+    /// The block headers and tables are torn or corrupt.
     #[error("batch table checksum is {found:#010x} (expected {expected:#010x})")]
     TableChecksum {
         /// CRC-32 of the table section.
@@ -143,7 +143,7 @@ pub enum BatchFault {
     },
     /// This program does not know the kind of the batch, or one of its flags.
     #[error(
-        "batch kind is {kind} with flags {flags:#04x} (expected a kind and flags that this program knows)"
+        "batch kind is {kind} with flags {flags:#04x} (expected a kind and flags that this version supports)"
     )]
     Kind {
         /// The kind byte.
@@ -325,7 +325,7 @@ fn distance(from: EntryId, to: EntryId) -> Option<(u16, u32)> {
 impl BatchHeader {
     /// Whether this header proves two facts. First, `entry` was in the log when the batch was written.
     /// Second, all entries after `entry`, up to and including `self.base`, have the term `self.base.term`.
-    /// Recovery uses this method to find the terms of damaged entries.
+    /// Recovery uses this method to find the terms of corrupt entries.
     pub(crate) fn has_one_term_after(&self, entry: EntryId) -> bool {
         entry.index < self.base.index
             && (entry.term == self.base.term || distance(entry, self.base) == Some(self.before_term))

@@ -12,7 +12,7 @@ impl<F: Fs> Writer<F> {
     pub(crate) fn compact(&mut self, through: LogIndex) -> Result<(), IoFailure> {
         while let Some(segment) = self.durable.oldest_without_entries_after(through) {
             // The segment may be obsolete only because the newest batch has replaced its entries. Without a mark,
-            // damage to that batch would undo the replacement, and the log would start after an uncommitted entry.
+            // corruption in that batch would undo the replacement, and the log would start after an uncommitted entry.
             // The removal does not wait for a mark that the disk has no space for, because it frees that space.
             self.tail.commit_mark()?;
             let base = self.durable.forget_oldest();

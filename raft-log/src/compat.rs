@@ -1,4 +1,4 @@
-//! Updates the counters of the first release, which [`LogStats::syncs`] replaces.
+//! Maintains the deprecated fsync counters, which [`LogStats::syncs`] replaces.
 
 #![expect(deprecated, reason = "old programs read the counters")]
 
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::stats::LogStats;
 
-/// Counts one sync. Only the writer of the log calls this function.
+/// Counts one fsync. Only the writer of the log calls this function.
 pub(crate) fn count_sync(stats: &LogStats, sync: Duration) {
     let micros = u64::try_from(sync.as_micros()).unwrap_or(u64::MAX);
     stats.log_syncs.add(1);

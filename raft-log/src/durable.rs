@@ -10,7 +10,7 @@ use crate::index::{Change, Index, Position};
 use crate::segment::{FIRST_BATCH, Segment};
 
 /// The segments and the [`Index`] of their batches, which the writer and the readers share. The writer
-/// updates the index after each sync. A reader holds the lock only for a lookup.
+/// updates the index after each fsync. A reader holds the lock only for a lookup.
 pub(crate) struct Durable<F: Fs>(RwLock<State<F>>);
 
 struct State<F: Fs> {

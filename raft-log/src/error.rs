@@ -11,12 +11,12 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 use crate::batch::BatchFault;
 use crate::page::PageFault;
 
-/// The advice that error messages give when log files are lost or damaged.
+/// The advice that error messages give when log files are lost or corrupt.
 ///
 /// Restoring an older copy of the directory is unsafe. A node that has lost its vote may vote twice in one term.
 /// If a node has lost acknowledged entries, the cluster may lose committed entries.
 pub(crate) const ADVICE: &str = "restore this directory exactly as it last was, never an older copy: an older copy lacks votes and \
-    acknowledged entries. If that is impossible, replace this node by a new one with an empty directory and a new id, \
+    acknowledged entries. If that is impossible, replace this node with a new node that has an empty directory and a new id, \
     through a membership change";
 
 /// An operation of the operating system that the log uses.
@@ -89,13 +89,13 @@ impl IoFailure {
 
 /// Durable entries whose bytes have changed since they were written.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{}, offset {offset}: damage starts at entry {index}: {fault}", path.display())]
+#[error("{}, offset {offset}: corruption starts at entry {index}: {fault}", path.display())]
 pub struct Damage {
     /// The segment file.
     pub path: PathBuf,
-    /// Start of the damaged batch, in bytes from the start of the file.
+    /// Start of the corrupt batch, in bytes from the start of the file.
     pub offset: u64,
-    /// The first entry that is damaged or cannot be found.
+    /// The first entry that is corrupt or cannot be found.
     pub index: LogIndex,
     /// What was found and what was expected.
     pub fault: BatchFault,
@@ -123,7 +123,7 @@ pub enum OpenError {
     },
     /// The disk has no space for a segment. Creating a log always needs a new segment. `open` needs one only
     /// if it must restart the log after a snapshot and the last segment is full.
-    #[error("{}: found no room for a segment (expected {needed} bytes); free some space, then try again", dir.display())]
+    #[error("{}: not enough disk space for a log segment (needs {needed} bytes); free some space, then try again", dir.display())]
     NoRoom {
         /// The directory.
         dir: PathBuf,
@@ -131,13 +131,13 @@ pub enum OpenError {
         needed: u64,
     },
     /// The directory already has a log. Open that log instead of creating one.
-    #[error("{}: found a log (expected none); open it, or choose another directory", dir.display())]
+    #[error("{}: a log already exists; open it, or choose another directory", dir.display())]
     AlreadyInitialised {
         /// The directory.
         dir: PathBuf,
     },
     /// The log is already open, in this process or another. Close it first.
-    #[error("{}: the log is already open in a process (expected none); stop that process first", dir.display())]
+    #[error("{}: the log is already open; stop the process that is using it", dir.display())]
     InUse {
         /// The directory.
         dir: PathBuf,
@@ -156,7 +156,7 @@ pub enum OpenError {
     /// Both copies of one version of the metadata are unreadable. The cause is corruption, because a crash
     /// can interrupt the write of at most one copy. The copies may have contained the newest term and vote.
     #[error(
-        "{}: both copies in slots {} and {} are damaged (first copy: {first}; second copy: {second}), so the newest term \
+        "{}: both copies in slots {} and {} are corrupt (first copy: {first}; second copy: {second}), so the newest term \
          and vote may be lost; {ADVICE}",
         path.display(), slots[0], slots[1]
     )]
@@ -182,7 +182,7 @@ pub enum OpenError {
     },
     /// A newer version of this program wrote the file. Run that version.
     #[error(
-        "{}: format version is {found} (expected at most {newest}); start the newer program that wrote it",
+        "{}: format version is {found} (expected at most {newest}); run the newer version that wrote it",
         path.display()
     )]
     NewerFormat {
@@ -203,8 +203,8 @@ pub enum OpenError {
         /// The length that the file should have, in bytes.
         expected: u64,
     },
-    /// The first page of a segment is damaged.
-    #[error("{}, offset 0: damaged segment header: {fault}; {ADVICE}", path.display())]
+    /// The first page of a segment is corrupt.
+    #[error("{}, offset 0: corrupt segment header: {fault}; {ADVICE}", path.display())]
     SegmentHeader {
         /// The segment file.
         path: PathBuf,
@@ -222,24 +222,24 @@ pub enum OpenError {
         expected: NodeId,
     },
     /// The directory has metadata but no segment. A log always has at least one segment.
-    #[error("{}: found no segment file (expected at least one), so the log is lost; {ADVICE}", dir.display())]
+    #[error("{}: all segment files are missing, so the log is lost; {ADVICE}", dir.display())]
     NoSegment {
         /// The directory.
         dir: PathBuf,
     },
     /// A segment file is missing between two others, or after the last one.
-    #[error("{}: found no such file (expected a segment), so its entries are lost; {ADVICE}", path.display())]
+    #[error("{}: this log segment is missing, so its entries are lost; {ADVICE}", path.display())]
     MissingSegment {
         /// The missing file.
         path: PathBuf,
     },
-    /// Acknowledged entries are damaged.
+    /// Acknowledged entries are corrupt.
     #[error("{0}; these entries were acknowledged; {ADVICE}")]
     Damaged(Damage),
     /// A configuration entry has a valid checksum but cannot be decoded. A newer version of this program
     /// wrote the entry, or there is a bug.
     #[error(
-        "{}, offset {offset}: configuration entry {index}: {source}; start the newer program that wrote it, or report \
+        "{}, offset {offset}: configuration entry {index}: {source}; run the newer version that wrote it, or report \
          a bug if there is none",
         path.display()
     )]
@@ -269,7 +269,7 @@ pub enum OpenError {
         current_term: Term,
     },
     /// Entries between the newest intact snapshot and the log are lost. The log removed these entries because
-    /// a newer snapshot covered them, but that snapshot is now missing or damaged.
+    /// a newer snapshot covered them, but that snapshot is now missing or corrupt.
     ///
     /// If the cluster has other members, call [`open`](crate::open) again, and pass `base` as its `floor`
     /// argument. The log keeps its entries, and the node gets a snapshot from the leader.
@@ -317,7 +317,7 @@ pub enum WriteError {
         /// The entry before the first one in the log.
         base: EntryId,
     },
-    /// A fill (a write that repairs damaged entries) contains an entry whose index and term are not in the
+    /// A fill (a write that repairs corrupt entries) contains an entry whose index and term are not in the
     /// log. The caller violated the contract of `LogStore`.
     #[error(
         "repair of the log: found entry {found} (expected an entry of the log, {expected:?}); report this bug"

@@ -54,7 +54,7 @@ impl Change {
 pub(crate) struct Index {
     base: LogIndex,
     positions: VecDeque<Position>,
-    /// Batches that replace damaged entries, oldest first. They are rare, so a linear search is enough.
+    /// Batches that replace corrupt entries, oldest first. They are rare, so a linear search is enough.
     fills: Vec<Position>,
 }
 

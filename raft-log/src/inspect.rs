@@ -1,9 +1,9 @@
-//! Reads the files of a log without opening the log. An inspection works even if the log is damaged or
+//! Reads the files of a log without opening the log. An inspection works even if the log is corrupt or
 //! another process uses it.
 //!
 //! An inspection runs the same recovery code as `open`. `open` fails if recovery cannot determine the index
 //! and term of every entry. In that case, an inspection reports the reason, and restarts recovery after the
-//! damaged bytes. The entries that one recovery pass finds are a *part* of the log.
+//! corrupt bytes. The entries that one recovery pass finds are a *part* of the log.
 //!
 //! Invariant (look only): an inspection changes no file, and takes no lock. It does not map files into
 //! memory, because another process may change them.
@@ -43,12 +43,12 @@ const READ_BYTES: usize = 1 << 20;
 pub struct Inspection<F: Fs> {
     /// The node that has written the log.
     pub node_id: NodeId,
-    /// The segments, oldest first. Segments with a damaged header are not in this list. `refusals` contains
+    /// The segments, oldest first. Segments with a corrupt header are not in this list. `refusals` contains
     /// their errors.
     pub segments: Vec<SegmentContents>,
     /// The newest configuration in the log, with the index of its entry.
     pub configuration: Option<(LogIndex, Configuration)>,
-    /// The damaged entries whose index and term are known, in ascending order. A node gets them again from
+    /// The corrupt entries whose index and term are known, in ascending order. A node gets them again from
     /// other nodes.
     pub damage: Vec<DamagedEntries>,
     /// The incomplete write at the end of the log, which the next call of `open` removes.
@@ -75,15 +75,15 @@ pub struct SegmentContents {
     sequence: u64,
 }
 
-/// Contiguous damaged entries of one batch.
+/// Contiguous corrupt entries of one batch.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct DamagedEntries {
-    /// The first damaged entry.
+    /// The first corrupt entry.
     pub first: LogIndex,
-    /// The last damaged entry.
+    /// The last corrupt entry.
     pub last: LogIndex,
-    /// What is wrong with the first damaged entry. The text contains the file and the offset of the batch.
+    /// What is wrong with the first corrupt entry. The text contains the file and the offset of the batch.
     pub reason: StoreError,
 }
 
@@ -108,7 +108,7 @@ pub struct MetadataContents {
 /// Reads the metadata file of the log in `dir`, without changing or locking anything.
 ///
 /// # Errors
-/// The file cannot be read, has a wrong length, or was written by a newer program.
+/// The file cannot be read, has a wrong length, or was written by a newer version.
 pub fn inspect_metadata<F: Fs>(dir: &Path, fs: F) -> Result<MetadataContents, OpenError> {
     let directory = Directory::new(ReadOnly(fs), dir);
     let (_file, slots) = Metadata::read(&directory)?;
@@ -122,7 +122,7 @@ pub fn inspect_metadata<F: Fs>(dir: &Path, fs: F) -> Result<MetadataContents, Op
 /// Reads all segments of the log in `dir`, without changing or locking anything. Verifies every entry.
 ///
 /// If another process writes to the log, the result can lack the newest entries. If that process reuses the
-/// file of an old segment during the inspection, the result reports damage that does not exist. In that case,
+/// file of an old segment during the inspection, the result reports corruption that does not exist. In that case,
 /// repeat the inspection.
 ///
 /// # Errors
@@ -239,7 +239,7 @@ impl<F: Fs> Inspection<F> {
     }
 
     /// Reads all entries, in the order of the segments. Each item contains contiguous blocks, or names a
-    /// damaged entry. The next item continues after these blocks or after the damaged entry.
+    /// corrupt entry. The next item continues after these blocks or after the corrupt entry.
     pub fn entries(&self) -> impl Iterator<Item = Result<Vec<Block>, ReadFailure>> {
         self.parts.iter().flat_map(|part| part.entries(part.span.base().index.next(), part.span.last().index))
     }
@@ -270,7 +270,7 @@ impl<F: Fs> Part<F> {
 }
 
 /// Finds the place at which reading can continue after recovery has failed with `refusal`: the next intact
-/// batch header after the damage, or the next segment. Drops all earlier segments from `segments`, and
+/// batch header after the corruption, or the next segment. Drops all earlier segments from `segments`, and
 /// returns the offset at which to continue in the first remaining one. Reading can continue only after
 /// `OpenError::Damaged`. In every other case, this function empties `segments`.
 fn skip_damage<F: Fs>(
@@ -294,7 +294,7 @@ fn skip_damage<F: Fs>(
     Ok(FIRST_BATCH)
 }
 
-/// The first and the last entry of each range of damaged entries that are in the same batch.
+/// The first and the last entry of each range of corrupt entries that are in the same batch.
 fn damaged_ranges<F: Fs>(recovery: &Recovery<F>) -> Vec<(LogIndex, LogIndex)> {
     let batch = |index| recovery.index.find(index).map(|position| (position.segment, position.offset));
     let damaged: Vec<_> = recovery.damaged.iter().copied().collect();

@@ -64,9 +64,9 @@ impl<F: Fs> SegmentedLog<F> {
     }
 
     /// Writes a *mark*: an empty batch that records that all earlier batches are durable. Once the mark is
-    /// durable, recovery cannot mistake damage to these batches for an incomplete write.
+    /// durable, recovery cannot mistake corruption in these batches for an incomplete write.
     ///
-    /// Call this when the log is idle or about to close. A mark costs one page and one sync, or nothing if
+    /// Call this when the log is idle or about to close. A mark costs one page and one fsync, or nothing if
     /// the newest batch is already a mark.
     pub fn mark(&mut self) {
         if self.is_marked() {
@@ -152,10 +152,10 @@ impl<F: Fs> SegmentedLog<F> {
         }
     }
 
-    /// Handles every write error: reports it once and stops the log. The log never retries a sync, because
+    /// Handles every write error: reports it once and stops the log. The log never retries an fsync, because
     /// the kernel marks pages as clean even when it failed to write them.
     fn poison(&mut self, error: WriteError) {
-        tracing::error!(%error, "the log stops after a write error");
+        tracing::error!(%error, "the log stopped after a write error");
         self.poisoned = true;
         self.writes.clear();
         (self.sink)(LogEvent::Failed(Arc::new(error)));

@@ -34,8 +34,8 @@ pub(crate) struct Map {
     newest: Mutex<Weak<Window>>,
 }
 
-/// A range with consecutive views. After the last of them, its pages leave the memory of the process. They stay in the
-/// page cache.
+/// A range of the map shared by consecutive views. When the last view is dropped, the pages leave the process's
+/// resident set, but stay in the page cache.
 #[derive(Debug)]
 struct Window {
     map: Arc<MmapRaw>,
@@ -47,7 +47,7 @@ impl Drop for Window {
     fn drop(&mut self) {
         let start = self.start.saturating_sub(NEIGHBOURS_BYTES);
         let end = (*self.end.get_mut() + NEIGHBOURS_BYTES).min(self.map.len());
-        // SAFETY: the map is a shared one of a file. So the next access to these pages, even through another view, finds
+        // SAFETY: this is a shared file mapping, so the next access to these pages, even through another view, finds
         // the same bytes.
         _ = unsafe { self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, start, end - start) };
     }
@@ -124,7 +124,7 @@ impl AsRef<[u8]> for View {
     }
 }
 
-/// Makes the allocator of glibc return its free memory to the system. Does nothing with other C libraries.
+/// Makes glibc's allocator return its free memory to the system. Does nothing with other C libraries.
 #[doc(hidden)]
 pub fn release_free_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]

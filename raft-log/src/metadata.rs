@@ -8,10 +8,10 @@
 //! ```
 //! Each update gets the next *generation* number `g`. The log writes the update to slot `g % 2`, syncs,
 //! writes it to slot `g % 2 + 2`, and syncs again. These two slots are a *pair*. A crash leaves at least one
-//! intact copy in each pair. A generation that was reported durable survives damage to one of its copies.
+//! intact copy in each pair. A generation that was reported durable survives corruption in one of its copies.
 //!
 //! Invariant (two copies): a generation is reported durable only when both of its copies are synced. If both
-//! copies of a pair are unreadable, the cause is damage and not a crash. In that case `open` fails, because
+//! copies of a pair are unreadable, the cause is corruption and not a crash. In that case `open` fails, because
 //! the pair may have contained the newest vote. If the node fell back to an older term and vote, it could
 //! vote twice in one term. `[Raft §5.2]`
 
@@ -118,7 +118,7 @@ impl<F: Fs> Metadata<F> {
         Ok((Self { file, path, newest }, repairs))
     }
 
-    /// Reads all slots from the disk. First drops the file from the page cache, because after a failed sync
+    /// Reads all slots from the disk. First drops the file from the page cache, because after a failed fsync
     /// the cache may hold bytes that are not on the disk.
     pub(crate) fn read(directory: &Directory<F>) -> Result<(F::File, Slots), OpenError> {
         let path = directory.metadata_path();
@@ -152,7 +152,7 @@ impl<F: Fs> Metadata<F> {
         self.newest.hard_state
     }
 
-    /// Rewrites each slot that is damaged or older than its duplicate (each update is stored in two slots).
+    /// Rewrites each slot that is corrupt or older than its duplicate (each update is stored in two slots).
     /// Returns whether it has rewritten a slot.
     pub(crate) fn repair(&self, repairs: &Repairs) -> Result<bool, IoFailure> {
         for (number, slot) in &repairs.0 {
@@ -179,7 +179,7 @@ impl<F: Fs> Metadata<F> {
     }
 }
 
-/// Number of syncs in one [`Metadata::store`].
+/// Number of fsyncs in one [`Metadata::store`].
 pub(crate) const SYNCS_PER_STORE: u64 = 2;
 
 /// Slots to rewrite, each with its number and new contents.

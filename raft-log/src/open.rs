@@ -142,7 +142,7 @@ pub fn open<F: Fs>(
         runs: writer.span.runs().to_vec(),
         configurations,
         damaged,
-        // Recovery succeeds only if it knows the index and term of every entry, even a damaged one. So the
+        // Recovery succeeds only if it knows the index and term of every entry, even a corrupt one. So the
         // node can decide its votes by its last entry, as usual.
         floor: VoteFloor::LastEntry,
     };
@@ -213,7 +213,7 @@ impl<F: Fs> Changes<'_, F> {
         }
         if report.damaged > 0 {
             let (dir, damaged) = (self.directory.path.display(), report.damaged);
-            tracing::warn!(%dir, damaged, "found damaged entries; the node will get them again; check the disk");
+            tracing::warn!(%dir, damaged, "found corrupt log entries; the node will fetch them from its peers; check the disk");
         }
         let dirty_pages = std::mem::take(&mut recovery.dirty_pages);
         let segment = recovery.segments[recovery.segments.len() - 1].clone();
@@ -233,7 +233,7 @@ impl<F: Fs> Changes<'_, F> {
     }
 
     /// Removes unfinished files. If the last segment was never used, turns it back into the spare file (the
-    /// preallocated file for the next segment). The log cannot keep that segment as it is: if an earlier sync
+    /// preallocated file for the next segment). The log cannot keep that segment as it is: if an earlier fsync
     /// of the directory failed, the segment's name may not be durable.
     fn remove_leftovers(&self, recovery: &Recovery<F>) -> Result<(), IoFailure> {
         if let Some(unused) = &recovery.unused {
@@ -276,7 +276,7 @@ impl<F: Fs> Changes<'_, F> {
 }
 
 /// Zeroes the first page of each batch that recovery discarded as an incomplete write. A discarded header may
-/// be the only evidence that an earlier, damaged batch was durable. To preserve that evidence, the caller
+/// be the only evidence that an earlier, corrupt batch was durable. To preserve that evidence, the caller
 /// must first write a mark: an empty batch that records all earlier batches as durable.
 fn wipe<F: Fs>(segment: &Segment<F>, dirty_pages: &[u64]) -> Result<(), IoFailure> {
     let mut wiped = false;

@@ -10,11 +10,11 @@ const IDLE_MARK: Duration = Duration::from_millis(20);
 /// How much of the log is verified when it is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verify {
-    /// Verifies all headers, and the payloads of the last segment. Damage to an older payload is found when
+    /// Verifies all headers, and the payloads of the last segment. Corruption in an older payload is found when
     /// the entry is read.
     #[default]
     Tail,
-    /// Verifies all headers and payloads. This finds all damage at once, but reads every file completely.
+    /// Verifies all headers and payloads. This finds all corruption at once, but reads every file completely.
     All,
 }
 
@@ -39,12 +39,12 @@ pub struct LogOptions {
     /// 20 ms. The thread writes one mark per idle period. With [`Duration::MAX`], it writes a mark only when
     /// the log closes.
     ///
-    /// If the node crashes before the mark is written, recovery cannot distinguish damage to the newest
+    /// If the node crashes before the mark is written, recovery cannot distinguish corruption in the newest
     /// batches from an incomplete write. If `idle_mark` is shorter than the pauses between writes, a mark
-    /// follows every write, which doubles the number of syncs.
+    /// follows every write, which doubles the number of fsyncs.
     pub idle_mark: Duration,
     /// Whether the log writes entries through the page cache. Default `false`: writes bypass the cache, which
-    /// saves processor time and memory. With `true`, reads of recent entries rarely need the disk.
+    /// saves CPU time and memory. With `true`, reads of recent entries rarely need the disk.
     pub page_cache: bool,
 }
 

@@ -5,7 +5,7 @@
 //! 0 magic 8 bytes | 8 format version u32 | 12 … contents, by page kind … | 4092 CRC-32 u32 of bytes 0..4092
 //! ```
 //! Magic number, version and checksum have the same offsets in every format version. So an old program can
-//! distinguish a page in a newer format from a damaged one. The checksum is at the end of the page, so that
+//! distinguish a page in a newer format from a corrupt one. The checksum is at the end of the page, so that
 //! the check fails if a crash left only some sectors of the page written.
 
 use std::fmt;
@@ -39,7 +39,7 @@ pub enum PageFault {
         /// The first eight bytes that a page of the expected kind has.
         expected: Magic,
     },
-    /// The page is torn or damaged.
+    /// The page is torn or corrupt.
     #[error("page checksum is {found:#010x} (expected {expected:#010x})")]
     Checksum {
         /// CRC-32 of the bytes in the page.

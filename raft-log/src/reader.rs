@@ -75,7 +75,7 @@ impl<F: Fs> LogReader<F> {
     /// files are not copied.
     ///
     /// # Errors
-    /// The first requested entry is compacted or damaged. If a later entry is damaged, the answer ends before
+    /// The first requested entry is compacted or corrupt. If a later entry is corrupt, the answer ends before
     /// it.
     pub fn read(&self, request: ReadRequest) -> Result<Vec<Block>, ReadFailure> {
         let mut answer = Answer { blocks: Vec::new(), room: request.max_bytes };
@@ -158,7 +158,7 @@ pub(crate) fn assemble(block: &BatchBlock, table: &Bytes, payload: Bytes) -> Res
     Block::from_parts(block.header.clone(), table.slice(block.table.clone()), payload)
 }
 
-/// Checks the payloads of `block`. Returns the part before the first damaged entry, and the index and error
+/// Checks the payloads of `block`. Returns the part before the first corrupt entry, and the index and error
 /// of that entry.
 pub(crate) fn verified(block: Block) -> (Option<Block>, Option<(LogIndex, BlockError)>) {
     match block.verify() {

@@ -1,37 +1,37 @@
 //! Reads the files of a log and decides which contents are valid. This module writes nothing.
 //!
 //! Recovery follows the chain of batches from the first segment to the end of the log. If a batch cannot be
-//! read, the *watermark* decides whether the batch is damaged (corrupted after it was durable) or torn
+//! read, the *watermark* decides whether the batch is corrupt (corrupted after it was durable) or torn
 //! (incompletely written before a crash). The watermark is the sequence number of the last batch that is
 //! known to be durable. Each batch header contains a watermark, and recovery uses the highest one that it
 //! finds in the whole log.
 //!
 //! | batch that cannot be read | meaning | reason |
 //! |---|---|---|
-//! | at or below the watermark | damage: continue after it | the batch was durable, so no crash caused this |
-//! | in an earlier segment | damage: continue after it | all batches of an earlier segment were durable |
+//! | at or below the watermark | corruption: continue after it | the batch was durable, so no crash caused this |
+//! | in an earlier segment | corruption: continue after it | all batches of an earlier segment were durable |
 //! | above the watermark, in the last segment | torn tail: remove it | nothing records that it was durable |
-//! | invalid contents with a valid checksum | refuse the log | neither a crash nor damage causes this |
+//! | invalid contents with a valid checksum | refuse the log | neither a crash nor corruption causes this |
 //!
-//! Damaged entries keep their indexes and terms, and the node fetches them again from other nodes. If the
-//! header or table of a batch is damaged, the next intact header shows which entries the batch had, see
+//! Corrupt entries keep their indexes and terms, and the node fetches them again from other nodes. If the
+//! header or table of a batch is corrupt, the next intact header shows which entries the batch had, see
 //! [`Recovery::bridge`]. If that header does not determine the terms of these entries, recovery refuses the
 //! log, unless a snapshot covers them.
 //!
-//! A page that the disk cannot read counts as damaged. But recovery fails if such a page is after the last valid
+//! A page that the disk cannot read counts as corrupt. But recovery fails if such a page is after the last valid
 //! batch. The error may be temporary, and the page may contain acknowledged entries.
 //!
 //! Recovery checks all payloads in the last segment that has batches. In older segments, it checks only the
 //! blocks that contain a configuration, unless the option `Verify::All` is set.
 //!
-//! Two kinds of damage look exactly like a torn tail:
+//! Two kinds of corruption look exactly like a torn tail:
 //!
-//! * Damage to the newest batches. Nothing on disk records these batches as durable until another batch or a
+//! * Corruption in the newest batches. Nothing on disk records these batches as durable until another batch or a
 //!   mark (a batch without entries) follows. The log writes a mark when it is opened, closed, idle or out of
-//!   space. So recovery can mistake such damage for a torn tail only after a crash within
+//!   space. So recovery can mistake such corruption for a torn tail only after a crash within
 //!   [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write.
-//! * Damage to a batch and to all later batches. Only later batches record that a batch was durable, so this
-//!   damage also destroys the evidence.
+//! * Corruption in a batch and to all later batches. Only later batches record that a batch was durable, so this
+//!   corruption also destroys the evidence.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -70,10 +70,10 @@ pub(crate) struct Recovery<F: Fs> {
     /// The sequence number and the checksum that the next batch must contain. `None` if the first segments
     /// were compacted and recovery has found no batch yet.
     pub(crate) link: Option<Link>,
-    /// The first damaged batch whose entries are still unknown. [`Recovery::bridge`] infers their indexes and
+    /// The first corrupt batch whose entries are still unknown. [`Recovery::bridge`] infers their indexes and
     /// terms from the next intact header.
     lost: Option<Damage>,
-    /// The damage to the oldest batch, if the log starts after that batch.
+    /// The corruption in the oldest batch, if the log starts after that batch.
     ///
     /// Invariant (lost-is-not-compacted): such a log must reach back to the snapshot, perhaps through a later
     /// truncation. The lost entries may be uncommitted, and a node treats all entries before its log as committed.
@@ -99,7 +99,7 @@ struct ConfigurationEntry {
     offset: u64,
 }
 
-/// The configuration entries and the damaged entries that recovery found in the payloads of a batch.
+/// The configuration entries and the corrupt entries that recovery found in the payloads of a batch.
 #[derive(Default)]
 struct Payloads {
     configurations: Vec<(LogIndex, Bytes)>,
@@ -173,7 +173,7 @@ impl<F: Fs> Recovery<F> {
         }
     }
 
-    /// Enforces invariant `lost-is-not-compacted`: fails if damage leaves a gap between the snapshot and the log.
+    /// Enforces invariant `lost-is-not-compacted`: fails if corruption leaves a gap between the snapshot and the log.
     pub(crate) fn check_start(&mut self) -> Result<(), OpenError> {
         match self.lost_start.take() {
             Some(lost) if self.span.base().index > self.covered.index => Err(OpenError::Damaged(lost)),
@@ -194,7 +194,7 @@ impl<F: Fs> Recovery<F> {
     }
 
     /// Reads the segments up to the end of the log. After an error, `self` contains the entries before the
-    /// damage.
+    /// corruption.
     pub(crate) fn walk(&mut self, directory: &Directory<F>) -> Result<(), OpenError> {
         self.set_aside_unused()?;
         let last = self.segments.len() - 1;
@@ -294,7 +294,7 @@ impl<F: Fs> Recovery<F> {
         }
     }
 
-    /// Checks that a batch follows the last readable one. If there are damaged batches between them, the
+    /// Checks that a batch follows the last readable one. If there are corrupt batches between them, the
     /// sequence number may skip some values.
     fn check_link(&self, header: BatchHeader) -> Result<BatchHeader, BatchFault> {
         match (self.link, &self.lost) {
@@ -328,21 +328,21 @@ impl<F: Fs> Recovery<F> {
         Ok(())
     }
 
-    /// Infers index and term of the entries in damaged batches. `next` is the first readable header after
+    /// Infers index and term of the entries in corrupt batches. `next` is the first readable header after
     /// these batches. Its *base* is the entry that directly precedes the entries of `next`.
     ///
     /// * If the log recovered so far contains the base, no entry is missing. Two logs that share an entry are
     ///   identical up to that entry. `[Raft §5.3, Log Matching]` Recovery drops any entries after the base,
-    ///   because a damaged batch must have truncated them.
+    ///   because a corrupt batch must have truncated them.
     /// * If the base is after the end of the log, the entries up to the base are missing. Recovery continues
     ///   only if it can prove that all missing entries have the term of the base. Either the last recovered
     ///   entry must already have that term, or `next` must record that the term starts directly after that
-    ///   entry. Without this proof, a damaged batch may have replaced the last recovered entry.
+    ///   entry. Without this proof, a corrupt batch may have replaced the last recovered entry.
     /// * Otherwise, if a snapshot covers the base, the log starts there. The node needs no earlier entry.
-    /// * In all remaining cases, recovery fails, because it cannot determine which entries the damaged
+    /// * In all remaining cases, recovery fails, because it cannot determine which entries the corrupt
     ///   batches truncated.
     ///
-    /// If the oldest batch is damaged, the last entry of the snapshot takes the place of the last recovered entry.
+    /// If the oldest batch is corrupt, the last entry of the snapshot takes the place of the last recovered entry.
     /// If the terms after that entry are unknown, the log starts at `next`, see `lost_start`.
     fn bridge(&mut self, next: &BatchHeader) -> Result<(), OpenError> {
         let Some(lost) = self.lost.take() else { return Ok(()) };
@@ -374,7 +374,7 @@ impl<F: Fs> Recovery<F> {
         self.damaged.extend((first.0..=base.index.0).map(LogIndex));
         let segment = self.segments.iter().find(|segment| segment.path == lost.path);
         let segment = segment.expect("the damage is in one of these segments").sequence;
-        // Point the index at the damaged batch, so that a read of these entries reports the damage.
+        // Point the index at the corrupt batch, so that a read of these entries reports the corruption.
         let position = Position { first, last: base.index, segment, offset: lost.offset, table_bytes: 0 };
         let change = Change { kind: BatchKind::Append, base: last.index, position: Some(position) };
         self.index.apply(change);
@@ -500,7 +500,7 @@ impl<F: Fs> Recovery<F> {
         self.damaged.split_off(&base.index.next());
     }
 
-    /// Describes damage that starts after the last readable batch.
+    /// Describes corruption that starts after the last readable batch.
     fn damage(&self, segment: &Segment<F>, offset: u64, fault: BatchFault) -> Damage {
         Damage { path: segment.path.clone(), offset, index: self.span.last().index.next(), fault }
     }

@@ -28,11 +28,11 @@ pub struct RecoveryReport {
     pub batches: u64,
     /// The sequence number of the last batch that the files record as durable.
     pub watermark: u64,
-    /// Number of entries in the log that are damaged. The node fetches them again from other nodes.
+    /// Number of entries in the log that are corrupt. The node fetches them again from other nodes.
     pub damaged: usize,
     /// The incomplete write that `open` removed from the end of the log.
     pub torn_tail: Option<TornTail>,
-    /// Whether one of the two stored copies of the term and vote was torn or damaged. `open` has repaired it
+    /// Whether one of the two stored copies of the term and vote was torn or corrupt. `open` has repaired it
     /// from the other copy.
     pub metadata_repaired: bool,
     /// The last entry of the newest snapshot, if the log did not contain that entry. In that case, `open` has
@@ -44,11 +44,11 @@ pub struct RecoveryReport {
 
 /// An incomplete write at the end of the log, which `open` has removed.
 ///
-/// Damage to the newest batches looks like an incomplete write if no [mark](crate::SegmentedLog::mark)
+/// Corruption in the newest batches looks like an incomplete write if no [mark](crate::SegmentedLog::mark)
 /// follows them. A mark is an empty batch that records the earlier batches as durable. Recovery can mistake
-/// damage for an incomplete write only after a crash within
+/// corruption for an incomplete write only after a crash within
 /// [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write. If that happens, the node loses the
-/// damaged entries, and a leader that has them sends them again. The entries are lost permanently if this
+/// corrupt entries, and a leader that has them sends them again. The entries are lost permanently if this
 /// node is the only member, or if it helps to elect a leader that lacks them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {

@@ -121,7 +121,7 @@ impl<F: Fs> Segment<F> {
     ///
     /// If `settle` is true, this function first syncs the file and then reads from the disk instead of the
     /// page cache. The page cache may contain bytes that an earlier process wrote but never synced. After a
-    /// failed sync, the cache may also contain bytes that the kernel will never write to the disk.
+    /// failed fsync, the cache may also contain bytes that the kernel will never write to the disk.
     pub(crate) fn open(
         directory: &Directory<F>,
         node_id: Option<NodeId>,
@@ -226,7 +226,7 @@ impl<F: Fs> Segment<F> {
     }
 
     /// Like [`load`](Self::load), but returns zeros for the pages that the disk cannot read. The checksums then
-    /// report these pages as damaged.
+    /// report these pages as corrupt.
     pub(crate) fn salvage(&self, offset: u64, length: usize) -> Result<Vec<u8>, IoFailure> {
         if let Some(bytes) = self.load_if_readable(offset, length)? {
             return Ok(bytes);

@@ -72,7 +72,7 @@ impl<F: Fs> Spare<F> {
     }
 
     /// Extends the file by at most `PIECE_BYTES`, but not past `length`, and syncs it. Syncing in small
-    /// pieces limits how long a concurrent sync of log entries must wait for the disk.
+    /// pieces limits how long a concurrent fsync of log entries must wait for the disk.
     pub(crate) fn extend(&mut self, length: u64) -> Result<(), IoFailure> {
         let bytes = (length - self.length).min(PIECE_BYTES as u64);
         self.file.write_direct(&ZEROS[..bytes as usize], self.length)?;

@@ -7,7 +7,7 @@ use raft_core::metrics::{Counter, Histogram};
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct LogStats {
-    /// The duration of each sync of a segment, including the write before it. The log syncs once per group
+    /// The duration of each fsync of a segment, including the write before it. The log syncs once per group
     /// commit, once per mark (see `marks`), and up to twice more when a segment becomes full.
     pub syncs: Histogram,
     /// Syncs of the metadata file: two for each new term or vote.
@@ -17,7 +17,7 @@ pub struct LogStats {
     /// Batches that have become durable.
     pub batches: Counter,
     /// Entries that have become durable. This number divided by the number of `syncs` is the number of
-    /// entries per sync.
+    /// entries per fsync.
     pub entries: Counter,
     /// Bytes written to segments in batches, padding included.
     pub bytes_written: Counter,
@@ -40,7 +40,7 @@ pub struct LogStats {
     pub segments_recycled: Counter,
     /// Reads answered.
     pub reads: Counter,
-    /// Reads that found damaged entries. If this is not 0, check the disk.
+    /// Reads that found corrupt entries. If this is not 0, check the disk.
     pub damaged_reads: Counter,
     #[doc(hidden)]
     #[deprecated(note = "use `syncs.read().count()`")]

@@ -1,8 +1,8 @@
 //! Writes batches to the end of the log. The log first encodes several batches into a buffer. Then it writes
-//! the buffer with one write and makes it durable with one sync.
+//! the buffer with one write and makes it durable with one fsync.
 //!
 //! Invariant (watermark): the watermark in a batch is the sequence number of the last batch that was durable
-//! when this batch was encoded. Only [`Tail::commit`] increases the watermark, after a successful sync.
+//! when this batch was encoded. Only [`Tail::commit`] increases the watermark, after a successful fsync.
 //!
 //! Invariant (sealed): the last batch of a full segment is its *seal*, an empty batch with the flag `sealed`.
 //! The log writes the seal only after the next segment's file and all earlier batches of this segment are
@@ -27,7 +27,7 @@ use crate::page::PAGE;
 use crate::segment::{FIRST_BATCH, RESERVED_PAGES, Segment, min_capacity};
 use crate::stats::LogStats;
 
-/// The log warns about a sync that takes at least this long.
+/// The log warns about an fsync that takes at least this long.
 const LONG_SYNC: Duration = Duration::from_millis(500);
 
 /// The end of the log, as recovery found it.
@@ -136,7 +136,7 @@ impl<F: Fs> Tail<F> {
         Ok(())
     }
 
-    /// Writes the batches in the buffer with one write, and makes them durable with one sync. Returns `false`
+    /// Writes the batches in the buffer with one write, and makes them durable with one fsync. Returns `false`
     /// if the disk is full. The next call then writes all of these batches again.
     pub(crate) fn commit(&mut self) -> Result<bool, IoFailure> {
         if self.buffer.is_empty() {
@@ -181,7 +181,7 @@ impl<F: Fs> Tail<F> {
     fn count(&self, sync: Duration) {
         if sync >= LONG_SYNC {
             let segment = self.segment.path.display();
-            tracing::warn!("{segment}: a sync took {sync:.0?}; writes waited meanwhile; check the disk");
+            tracing::warn!("{segment}: an fsync took {sync:.0?} and delayed writes; check the disk");
         }
         self.stats.syncs.record(sync);
         crate::compat::count_sync(&self.stats, sync);

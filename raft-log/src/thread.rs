@@ -2,7 +2,7 @@
 //! read does not delay a write. The third creates the next segment in advance and removes old segments, so
 //! that this work does not delay writes either.
 //!
-//! Writes that arrive during a sync wait in the channel, and then share the next sync (group commit).
+//! Writes that arrive during an fsync wait in the channel, and then share the next fsync (group commit).
 
 use std::any::Any;
 use std::io;
@@ -93,7 +93,7 @@ impl LogThread {
             // This is unwind safe, because everything that `body` owns is dropped after a panic.
             if let Err(panic) = catch_unwind(AssertUnwindSafe(body)) {
                 let message = panic_message(&*panic);
-                tracing::error!(%thread, %message, "a thread of the log panicked");
+                tracing::error!(%thread, %message, "a log thread panicked");
                 sink(LogEvent::Failed(Arc::new(WriteError::Panicked { thread, message })));
             }
         };

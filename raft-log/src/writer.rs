@@ -1,4 +1,4 @@
-//! Group commit: decides which writes share a sync, and in which order their hard states and entries become
+//! Group commit: decides which writes share an fsync, and in which order their hard states and entries become
 //! durable.
 //!
 //! Invariant (hard state first): the log syncs the hard state (term and vote) of a write before it writes
@@ -38,11 +38,11 @@ pub(crate) struct Writer<F: Fs> {
     /// The index and term of every entry in the log, including the effects of the pending writes in `group`.
     pub(crate) span: Span,
     pub(crate) group_bytes: usize,
-    /// The writes that share the next sync.
+    /// The writes that share the next fsync.
     pub(crate) group: Group,
 }
 
-/// Writes that share a sync. The hard state is stored before the batches.
+/// Writes that share an fsync. The hard state is stored before the batches.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     hard_state: Option<HardState>,
@@ -89,7 +89,7 @@ impl<F: Fs> Writer<F> {
         Ok(())
     }
 
-    /// Makes the group durable: first the hard state, if there is one, then the entries with one sync.
+    /// Makes the group durable: first the hard state, if there is one, then the entries with one fsync.
     /// Returns the last write that became durable.
     pub(crate) fn commit(&mut self) -> Result<Option<WriteId>, IoFailure> {
         if let Some(state) = self.group.hard_state {
@@ -148,7 +148,7 @@ impl<F: Fs> Writer<F> {
         Ok(())
     }
 
-    /// Adds a batch that repairs damaged entries with the copies in `block`. Ignores entries that were
+    /// Adds a batch that repairs corrupt entries with the copies in `block`. Ignores entries that were
     /// compacted in the meantime.
     fn fill(&mut self, block: Block) -> Result<(), WriteError> {
         let first = block.first_index().max(self.span.base().index.next());

@@ -1,5 +1,4 @@
-//! The names of the first release, as wrappers over the current code. docs/library-upgrading.md lists the names
-//! that are not available.
+//! Deprecated aliases for the first release's API. docs/library-upgrading.md lists the names that have no alias.
 
 #![expect(non_upper_case_globals, reason = "the constants stand in for variants")]
 

@@ -41,11 +41,11 @@ pub trait Connector: Send + Sync + 'static {
     /// The operating system's error. The caller retries later.
     async fn connect(&self, address: &str) -> io::Result<BoxStream>;
 
-    /// Looks up the host name of `address`, and returns each address that it stands for. With this method, a caller
-    /// can give the lookup and each connection their own time limits. The default returns `address` itself.
+    /// Resolves the host name in `address`, so that a caller can apply separate timeouts to the DNS lookup and to each
+    /// connection attempt. The default returns `address` itself.
     ///
     /// # Errors
-    /// The error of the resolver.
+    /// The resolver's error.
     async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
         Ok(vec![address.to_owned()])
     }
@@ -135,7 +135,7 @@ impl Access {
         self.0.as_ref().is_some_and(|caller| caller.is_encrypted.load(Ordering::Relaxed))
     }
 
-    /// Whether the remote end has shown a valid certificate.
+    /// Whether the remote end presented a valid certificate.
     #[must_use]
     pub fn has_certificate(&self) -> bool {
         self.0.as_ref().is_some_and(|caller| caller.common_name.get().is_some())
@@ -150,10 +150,13 @@ impl Access {
 
 #[cfg(feature = "tls")]
 impl Access {
-    /// Logs that the application has refused a request, because the caller has shown no certificate. The listener
-    /// cannot know that, because such a caller may use some requests. The limit of the listener's log applies.
+    /// Logs that the application refused a request for lack of a client certificate. Only the application can tell,
+    /// because some requests need no certificate. The listener's log rate limit applies.
     pub fn log_missing_certificate(&self) {
-        self.log_refusal("", &"the caller has shown no certificate: it needs one of the port's authority");
+        self.log_refusal(
+            "",
+            &"the client presented no certificate: use a certificate signed by this port's CA",
+        );
     }
 
     pub(crate) fn log_refusal(&self, subject: &str, reason: &dyn std::fmt::Display) {

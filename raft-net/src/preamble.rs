@@ -90,8 +90,8 @@ impl PreambleError {
     fn advice(&self) -> &'static str {
         match self.found[VERSION_AT] > self.expected.bytes()[VERSION_AT] {
             _ if !self.is_other_version() => "check the port in the address",
-            true => "the other program is newer: upgrade this one",
-            false => "the other program is older: upgrade it",
+            true => "the remote binary is newer: upgrade the local binary",
+            false => "the remote binary is older: upgrade it",
         }
     }
 }
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn an_error_for_another_version_says_which_program_to_upgrade() {
         let advice = |found| Preamble::Peer.check(found).unwrap_err().to_string();
-        assert!(advice(*b"RFT\x02").ends_with("newer: upgrade this one"));
+        assert!(advice(*b"RFT\x02").ends_with("newer: upgrade the local binary"));
         assert!(advice(*b"RFT\x00").ends_with("older: upgrade it"));
         assert!(advice(*b"\0kv\x02").ends_with("check the port in the address"));
     }

@@ -118,7 +118,7 @@ impl Tls {
     }
 }
 
-/// The host of an address. That of a Unix socket is `localhost`, unless its file has the name `HOST:PORT`.
+/// The host part of an address. For a Unix socket, this is `localhost` unless the file is named `HOST:PORT`.
 fn host(address: &str) -> &str {
     let (name, default) = match address.strip_prefix(UNIX_PREFIX) {
         Some(path) => (path.rsplit_once('/').map_or(path, |(_directory, file)| file), "localhost"),
@@ -166,7 +166,7 @@ impl TlsListener {
         }
     }
 
-    /// Also accepts callers without TLS, and grants them access. The first byte of a caller decides.
+    /// Also accepts plaintext connections, recognised by their first byte, and grants them access.
     #[must_use]
     pub fn or_plain(self) -> Self {
         Self { accepts_plain: true, ..self }

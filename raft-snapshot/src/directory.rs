@@ -3,9 +3,9 @@
 //! The store, its worker and every `ChunkSink` keep a reference to the directory. So the directory stays locked
 //! until all of them are dropped.
 //!
-//! Invariant (failed-sync): after a failed sync of the directory, the store never syncs the directory again. A
+//! Invariant (failed-sync): after a failed fsync of the directory, the store never syncs the directory again. A
 //! later success would not prove that the file names are durable. After such a failure, the node stops,
-//! because the store cannot publish a snapshot without a sync.
+//! because the store cannot publish a snapshot without an fsync.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub(crate) struct Directory<F: Fs> {
 impl<F: Fs> Directory<F> {
     /// Locks the directory, and creates it if it does not exist. Also syncs the directory and its parent directory.
     ///
-    /// The syncs are needed because an earlier process that was killed may have created or renamed files
+    /// The fsyncs are needed because an earlier process that was killed may have created or renamed files
     /// without syncing the directory.
     pub(crate) fn open(fs: F, path: &Path) -> Result<Self, OpenError> {
         fs.create_dir_all(path).map_err(failed("create the directory", path))?;
@@ -91,7 +91,7 @@ impl<F: Fs> Directory<F> {
     /// earlier error that the caller is handling.
     pub(crate) fn discard(&self, path: &Path) {
         if let Err(error) = self.remove(path) {
-            tracing::warn!(%error, "cannot remove a partial snapshot; the next opening will remove it");
+            tracing::warn!(%error, "cannot remove a partial snapshot; it will be removed at the next startup");
         }
     }
 

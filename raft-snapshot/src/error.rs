@@ -42,11 +42,11 @@ pub struct FsError {
     pub source: io::Error,
 }
 
-/// An earlier sync of the directory failed. After that, even a successful sync does not prove that file names
+/// An earlier fsync of the directory failed. After that, even a successful fsync does not prove that file names
 /// are durable. See the contract of [`Fs`](raft_core::fs::Fs).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
-    "an earlier sync of the directory failed, so its file names may not be durable; repair the disk and restart the node"
+    "an earlier fsync of the directory failed, so its file names may not be durable; repair the disk and restart the node"
 )]
 pub struct SyncFailedBefore;
 
@@ -64,7 +64,7 @@ pub enum OpenError {
     #[error(transparent)]
     Options(#[from] OptionsError),
     /// Another process uses the directory. Stop that process, or choose another directory.
-    #[error("{}: another process holds this lock (expected none); stop it, or choose another directory", path.display())]
+    #[error("{}: another process holds this lock; stop that process, or choose another directory", path.display())]
     Locked {
         /// The lock file.
         path: PathBuf,
@@ -74,7 +74,7 @@ pub enum OpenError {
     Fs(#[from] FsError),
     /// The newest snapshot cannot be read from the disk, or a newer version of this program wrote it. The
     /// snapshot may be intact, so the store does not fall back to an older one. Repair the disk, or start the
-    /// newer program. To use the older snapshot, move the file of the newest snapshot out of the directory.
+    /// newer version. To use the older snapshot, move the file of the newest snapshot out of the directory.
     #[error("{0}; to use an older snapshot instead, move this file out of the directory")]
     File(#[source] FileError),
 }
@@ -85,7 +85,7 @@ pub enum OpenError {
 pub enum JobError {
     /// The snapshot is not newer than the published one. No action is needed.
     #[error(
-        "snapshot of entry {last}: not newer than the published one of entry {latest} (expected a later \
+        "snapshot of entry {last}: not newer than the published snapshot of entry {latest} (expected a later \
          entry); no action is needed"
     )]
     NotNewer {
@@ -97,14 +97,14 @@ pub enum JobError {
     /// The snapshot to publish has not been received completely since this process started. The leader must
     /// start the transfer again.
     #[error(
-        "snapshot of entry {last}: no transfer of it was finished since this process started; the leader must offer it again"
+        "snapshot of entry {last}: no transfer completed since this process started; the leader must offer it again"
     )]
     NotReceived {
         /// Last entry of the snapshot.
         last: EntryId,
     },
     /// The state machine's `SnapshotView` could not be written to the file.
-    #[error("{}: writing the view failed after {bytes} bytes: {source}; check the disk and the state machine", path.display())]
+    #[error("{}: writing the snapshot failed after {bytes} bytes: {source}; check the disk and the state machine", path.display())]
     View {
         /// The partial file.
         path: PathBuf,
@@ -113,8 +113,8 @@ pub enum JobError {
         /// The error of the disk or of the view.
         source: io::Error,
     },
-    /// The check of the view has failed, so the store has not published the snapshot.
-    #[error("snapshot of entry {last}: the state machine could not load it again: {source}")]
+    /// The view's own check of the written file failed, so the snapshot was not published.
+    #[error("snapshot of entry {last}: the state machine could not read the new snapshot back: {source}")]
     Unloadable {
         /// Last entry of the snapshot.
         last: EntryId,
@@ -131,9 +131,7 @@ pub enum JobError {
         message: String,
     },
     /// Too many jobs are waiting. Try again when a job is done.
-    #[error(
-        "snapshot of entry {last}: {waiting} jobs are already waiting (expected fewer); retry when one is done"
-    )]
+    #[error("snapshot of entry {last}: {waiting} jobs are already waiting; retry when a job finishes")]
     Busy {
         /// Last entry of the snapshot.
         last: EntryId,
@@ -165,14 +163,14 @@ impl JobError {
 }
 
 /// Why a `ChunkSink` refuses a snapshot or a chunk, or why a `ChunkSource` cannot return a chunk. For a
-/// damaged file, the error is a [`FileError`]. For an error of the file system, it is an [`FsError`].
+/// corrupt file, the error is a [`FileError`]. For an error of the file system, it is an [`FsError`].
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TransferError {
     /// The leader's snapshot offer (the message that starts a transfer) has a chunk size or a chunk count
     /// that is out of range. The sender has a bug, or is an incompatible program.
     #[error(
-        "snapshot offer of entry {last}: {field} is {found} (expected {least} to {greatest}); check the program of the sender"
+        "snapshot offer of entry {last}: {field} is {found} (expected {least} to {greatest}); check the sender's version"
     )]
     Offer {
         /// Last entry of the offered snapshot.
@@ -188,7 +186,7 @@ pub enum TransferError {
     },
     /// The snapshot is not newer than the published one. No action is needed.
     #[error(
-        "snapshot offer of entry {last}: not newer than the published one of entry {latest} (expected a later \
+        "snapshot offer of entry {last}: not newer than the published snapshot of entry {latest} (expected a later \
          entry); no action is needed"
     )]
     NotNewer {
@@ -211,7 +209,7 @@ pub enum TransferError {
         needed: u64,
     },
     /// A newer transfer has replaced this one. The store receives only one snapshot at a time.
-    #[error("snapshot transfer of entry {last}: another transfer has replaced this one; no action is needed")]
+    #[error("snapshot transfer of entry {last}: superseded by a newer transfer; no action is needed")]
     Superseded {
         /// Last entry of the snapshot.
         last: EntryId,

@@ -60,9 +60,9 @@ pub enum Flaw {
         "offset {offset}: checksum of {part} is {found:#010x} (expected {expected:#010x}); check the disk"
     )]
     Checksum {
-        /// The damaged part.
+        /// The corrupt part.
         part: Part,
-        /// Offset of the damaged part.
+        /// Offset of the corrupt part.
         offset: u64,
         /// CRC-32 of the bytes in the file.
         found: u32,
@@ -107,7 +107,7 @@ pub enum Flaw {
     },
     /// The configuration in the file cannot be decoded.
     #[error(
-        "offset {offset}: cannot decode the configuration: {source}; start the newer program that wrote it, or \
+        "offset {offset}: cannot decode the configuration: {source}; run the newer version that wrote it, or \
          report a bug if there is none"
     )]
     Configuration {
@@ -116,8 +116,8 @@ pub enum Flaw {
         /// Why the configuration cannot be decoded.
         source: ConfigurationError,
     },
-    /// A newer program wrote the file. The file is intact.
-    #[error("{field} is {found} (expected at most {supported}); start the newer program that wrote the file")]
+    /// A newer version wrote the file. The file is intact.
+    #[error("{field} is {found} (expected at most {supported}); run the newer version that wrote the file")]
     Unsupported {
         /// Name of the field whose value this program does not support.
         field: &'static str,
@@ -129,8 +129,8 @@ pub enum Flaw {
 }
 
 impl Flaw {
-    /// Whether the file is damaged. A read error of the disk does not count as damage, and neither does a
-    /// format that needs a newer program.
+    /// Whether the file is corrupt. A read error of the disk does not count as corruption, and neither does a
+    /// format that needs a newer version.
     pub(crate) const fn is_damage(&self) -> bool {
         !matches!(self, Self::Read { .. } | Self::Unsupported { .. } | Self::Configuration { .. })
     }
@@ -175,7 +175,7 @@ impl fmt::Display for MetaSummary<'_> {
 
 impl From<FileError> for io::Error {
     /// For a failed read, the `io::Error` has the kind of the operating system's error. The kind is
-    /// `Unsupported` if a newer program wrote the file, and `InvalidData` in all other cases.
+    /// `Unsupported` if a newer version wrote the file, and `InvalidData` in all other cases.
     fn from(error: FileError) -> Self {
         let kind = match &error.flaw {
             Flaw::Read { source, .. } => source.kind(),

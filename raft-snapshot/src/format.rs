@@ -2,7 +2,7 @@
 //!
 //! The documentation of the crate describes the layouts. The preamble has its own checksum, which is at the
 //! same offset in every format version and is checked first. So a program can distinguish a file in a newer
-//! format from a damaged one.
+//! format from a corrupt one.
 
 use std::sync::Arc;
 

@@ -21,7 +21,7 @@ pub(crate) struct Inbox<F> {
     /// The ticket (sequence number) of the sink that may write. Newer sinks have higher tickets, and the
     /// first ticket is 1.
     owner: u64,
-    /// The ticket as the owner holds it. It expires when the owner is dropped.
+    /// A weak reference to the writing sink's ticket, which shows whether that sink still exists.
     held: Weak<u64>,
     /// A verified and durable file that waits to be published.
     pub(crate) finished: Option<Received<F>>,

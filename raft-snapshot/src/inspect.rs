@@ -1,5 +1,5 @@
 //! Reads the snapshots in a directory without opening the store. An inspection works even if some snapshots are
-//! damaged, or if another process uses the directory. An inspection changes nothing and takes no lock.
+//! corrupt, or if another process uses the directory. An inspection changes nothing and takes no lock.
 
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -61,7 +61,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
 }
 
 /// Returns how many bytes in `dir` the store can reclaim for the next snapshot. The result counts the written
-/// part of a snapshot that is being created or received, damaged snapshots, and all snapshots except the newest
+/// part of a snapshot that is being created or received, corrupt snapshots, and all snapshots except the newest
 /// one. Unreadable files do not count.
 pub fn reusable_bytes<F: Fs>(dir: &Path, fs: &F) -> u64 {
     let names = fs.read_dir(dir).unwrap_or_default();

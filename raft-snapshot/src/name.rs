@@ -5,7 +5,7 @@
 //! | `<index>-<term>.snap` | a published snapshot; `(index, term)` is its last entry |
 //! | `<index>-<term>.part` | a snapshot that is being created; useless after a restart |
 //! | `<index>-<term>-<digest>.part` | a partly received snapshot; a later transfer can continue it |
-//! | `<index>-<term>.snap.damaged` | a snapshot found damaged at startup; removed if disk space is low |
+//! | `<index>-<term>.snap.damaged` | a snapshot found corrupt at startup; removed if disk space is low |
 //! | `lock` | locked while a store is open |
 
 use std::fmt;

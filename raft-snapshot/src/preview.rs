@@ -1,4 +1,5 @@
-//! Reads the newest snapshot of a directory that is not open yet, so that a node can load it during the verification.
+//! Reads the newest snapshot without opening the store, so that a starting node can load the snapshot while the store is
+//! still verifying it.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -16,8 +17,9 @@ use crate::page::{self, Pages};
 use crate::read_ahead::ReadAhead;
 use crate::reader::BodyReader;
 
-/// Returns the last entry and the body of the newest snapshot, or `None` if there is none that opens. The reader
-/// verifies the file, and fails at its end at the latest. Use the body only if the open store has the same snapshot.
+/// Returns the last entry and the body of the newest snapshot, or `None` if it is missing or cannot be opened. The reader
+/// verifies the file, but may not report corruption until the end. Discard the body unless the store, once open, selects
+/// the same snapshot.
 pub fn preview<F: Fs>(dir: &Path, fs: &F, options: Options) -> Option<(EntryId, Box<dyn Read + Send>)> {
     let (last, path) = newest(dir, fs)?;
     let file = Arc::new(fs.open(&path, false).ok()?);

@@ -10,7 +10,7 @@ const WAITING_PARTS: usize = 8;
 /// Starts its thread at the first read. The thread ends soon after this value is dropped.
 pub(crate) struct ReadAhead {
     source: Option<Box<dyn Read + Send>>,
-    /// An empty part is the end.
+    /// An empty part marks the end of the snapshot.
     parts: Option<Receiver<io::Result<Vec<u8>>>>,
     part: Cursor<Vec<u8>>,
     has_ended: bool,
@@ -37,7 +37,7 @@ impl ReadAhead {
             self.parts = Some(parts);
         }
         let part = self.parts.as_ref().and_then(|parts| parts.recv().ok());
-        part.unwrap_or_else(|| Err(io::Error::other("an earlier read of the snapshot has failed")))
+        part.unwrap_or_else(|| Err(io::Error::other("an earlier read of the snapshot failed")))
     }
 }
 

@@ -1,8 +1,8 @@
 //! Opens a directory in two steps. The first step finds and verifies the newest snapshot. The second step
-//! renames damaged files and removes partial files that no transfer can resume.
+//! renames corrupt files and removes partial files that no transfer can resume.
 //!
 //! The first step syncs the newest snapshot and the directory, then reads and verifies the whole file. If the
-//! snapshot is damaged, the store tries the next older one, and stops at the first intact snapshot.
+//! snapshot is corrupt, the store tries the next older one, and stops at the first intact snapshot.
 //!
 //! Invariant (look, then repair): the first step changes nothing. The caller starts the second step only
 //! after it has opened its other storage, such as the log. So if opening fails, the directory is unchanged. If
@@ -24,15 +24,15 @@ use crate::options::Options;
 use crate::scan::Verified;
 use crate::store::SnapshotFiles;
 
-/// What to do when a snapshot is damaged.
-const ADVICE: &str = "an older snapshot and the log, or another node, can replace a damaged snapshot. \
-    Never replace the whole directory by an older copy, which lacks votes and acknowledged entries";
+/// What to do when a snapshot is corrupt.
+const ADVICE: &str = "an older snapshot and the log, or another node, can replace a corrupt snapshot. \
+    Never replace the whole directory with an older copy, which lacks votes and acknowledged entries";
 
 impl<F: Fs> SnapshotFiles<F> {
     /// Opens the snapshots in `dir`. Creates the directory if it does not exist. The parent of `dir` should
     /// already be synced to disk. The store reports the result of each job to `events`.
     ///
-    /// Opening reads and verifies the whole newest snapshot. If this snapshot is damaged, the store renames
+    /// Opening reads and verifies the whole newest snapshot. If this snapshot is corrupt, the store renames
     /// it, lists it in the [`OpenReport`], and uses the next older one. If you also open a log, call
     /// [`look`](Self::look) instead, so that nothing changes if the log cannot be opened.
     ///
@@ -63,7 +63,7 @@ impl<F: Fs> SnapshotFiles<F> {
 pub struct OpenReport {
     /// The newest intact snapshot. `None` if there is none.
     pub latest: Option<SnapshotInfo>,
-    /// Damaged snapshots that are newer than `latest`.
+    /// Corrupt snapshots that are newer than `latest`.
     pub damaged: Vec<Damaged>,
     /// Partial files of received snapshots. A later transfer of the same file resumes from the chunks already
     /// received.
@@ -75,7 +75,7 @@ pub struct OpenReport {
     pub refused: Vec<FsError>,
 }
 
-/// A published snapshot that is damaged now.
+/// A published snapshot that is corrupt now.
 #[derive(Debug)]
 pub struct Damaged {
     /// The last entry of the snapshot, according to its file name. The log may already have removed the
@@ -88,7 +88,7 @@ pub struct Damaged {
 }
 
 impl Damaged {
-    /// What an operator can do about the damage.
+    /// What an operator can do about the corruption.
     #[must_use]
     pub const fn advice(&self) -> &'static str {
         ADVICE
@@ -149,7 +149,7 @@ impl<F: Fs> Findings<F> {
         self.latest.as_ref().map(|snapshot| &snapshot.info)
     }
 
-    /// The damaged snapshots that are newer than the newest intact one. The newest is first.
+    /// The corrupt snapshots that are newer than the newest intact one. The newest is first.
     #[must_use]
     pub fn damaged(&self) -> &[Damaged] {
         &self.damaged
@@ -162,7 +162,7 @@ impl<F: Fs> Findings<F> {
         self.damaged
     }
 
-    /// Renames damaged snapshots, removes partial files that no transfer can resume, and returns the open
+    /// Renames corrupt snapshots, removes partial files that no transfer can resume, and returns the open
     /// store. The store reports the result of each job to `events`. The returned [`OpenReport`] lists the
     /// files that could not be renamed or removed.
     pub fn repair(self, events: Sink<SnapshotEvent>) -> (SnapshotFiles<F>, OpenReport) {
@@ -192,7 +192,7 @@ const fn snapshot(name: &Name) -> Option<EntryId> {
     }
 }
 
-/// Reads and verifies one published snapshot. The inner error means that the file is damaged.
+/// Reads and verifies one published snapshot. The inner error means that the file is corrupt.
 fn examine<F: Fs>(
     directory: &Directory<F>,
     last: EntryId,
@@ -211,8 +211,8 @@ fn examine<F: Fs>(
 }
 
 impl OpenReport {
-    /// Renames damaged snapshots. This method does not sync the directory, so a crash may undo the renames. That
-    /// is harmless: the store detects the damage again when it is next opened.
+    /// Renames corrupt snapshots. This method does not sync the directory, so a crash may undo the renames. That
+    /// is harmless: the store detects the corruption again when it is next opened.
     fn set_aside<F: Fs>(&mut self, directory: &Directory<F>, damaged: Vec<Damaged>) {
         for mut found in damaged {
             let aside = directory.path_of(Name::Damaged(found.last));

@@ -100,7 +100,7 @@ impl<F: Fs> Shared<F> {
         Some((info, Box::new(self.sources.open(path, snapshot))))
     }
 
-    /// Frees space on a full disk: removes damaged snapshots and all snapshots except the newest. Also ends
+    /// Frees space on a full disk: removes corrupt snapshots and all snapshots except the newest. Also ends
     /// transfers of older snapshots, which keep their files open, see [`Sources`]. Returns whether it
     /// removed a snapshot or ended a transfer.
     pub(crate) fn make_room(&self) -> Result<bool, FsError> {
@@ -110,7 +110,7 @@ impl<F: Fs> Shared<F> {
         Ok(has_freed)
     }
 
-    /// Removes the damaged snapshots, and those that are older than the newest one. Returns whether there was
+    /// Removes the corrupt snapshots, and those that are older than the newest one. Returns whether there was
     /// such a file.
     pub(crate) fn remove_spare_snapshots(&self) -> Result<bool, FsError> {
         let newest = self.last();

@@ -5,7 +5,7 @@
 //! find the chunks that have already arrived.
 //!
 //! If an operation on the file fails, the sink removes the file. The removal frees space on a full disk. The
-//! removal also discards the file's cached pages. After a failed sync, these pages can look valid although
+//! removal also discards the file's cached pages. After a failed fsync, these pages can look valid although
 //! they are not on the disk.
 
 use std::io;
@@ -83,7 +83,7 @@ impl<F: Fs> FileSink<F> {
             self.shared.directory.discard(&part);
         }
         if let Err(error) = self.shared.make_room() {
-            tracing::warn!(%error, "cannot remove an old snapshot to make room for a received one");
+            tracing::warn!(%error, "cannot remove an old snapshot to free space for an incoming snapshot");
         }
     }
 
@@ -163,7 +163,7 @@ impl<F: Fs> ChunkSink for FileSink<F> {
             return Err(TransferError::Chunk { number, found, expected, chunks }.into());
         }
         let mut written = file.write_all_at(bytes, offset);
-        // Sync every `PIECE_BYTES`. One large sync at the end would stall the log, which uses the same disk.
+        // Sync every `PIECE_BYTES`. One large fsync at the end would stall the log, which uses the same disk.
         if offset % PIECE_BYTES + bytes.len() as u64 >= PIECE_BYTES {
             written = written.and_then(|()| file.sync_data());
         }
@@ -225,7 +225,7 @@ fn pages_of(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<
     }
 }
 
-/// Returns `None` if the bytes are damaged or were not written yet.
+/// Returns `None` if the bytes are corrupt or were not written yet.
 fn unless_damaged<T>(read: Result<T, Flaw>) -> Result<Option<T>, Flaw> {
     match read {
         Err(flaw) if flaw.is_damage() => Ok(None),

@@ -23,7 +23,7 @@ struct Slot<F> {
     was_used: bool,
 }
 
-/// Reads the chunks of a published snapshot. The source verifies each chunk, so that damage is found before
+/// Reads the chunks of a published snapshot. The source verifies each chunk, so that corruption is found before
 /// the chunk is sent. It keeps the file open, because the store may unlink the file during the transfer.
 pub(crate) struct FileSource<F> {
     path: PathBuf,
@@ -32,7 +32,7 @@ pub(crate) struct FileSource<F> {
 }
 
 /// Tracks every `FileSource` of a store. An unlinked file occupies disk space while a source has it open, and
-/// a transfer has no time limit. So on a full disk, the store closes the stalled sources of older snapshots.
+/// a transfer has no timeout. So on a full disk, the store closes the stalled sources of older snapshots.
 pub(crate) struct Sources<F> {
     slots: Mutex<Vec<Weak<Mutex<Slot<F>>>>>,
     /// Whether the store also closes sources that make progress. A slow transfer then finishes only when

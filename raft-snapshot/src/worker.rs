@@ -2,7 +2,7 @@
 //!
 //! A publication has these steps, in this order:
 //! 1. Write the partial file and sync it.
-//! 2. Read the file back from the disk and verify all of it. Then run the check of the view, if it has one.
+//! 2. Read the file back from the disk and verify all of it. Then run the view's own check, if it has one.
 //! 3. Give the file its final name and sync the directory. From now on, the snapshot survives a restart.
 //! 4. Make the file the newest snapshot of the store, and send the `Created` or `Published` event.
 //! 5. Remove all snapshots except the newest two. The removal is not synced. If a crash undoes the removal of
@@ -70,7 +70,7 @@ pub(crate) struct Worker<F: Fs> {
     /// Whether the writer leaves the disk to the log for half of the time.
     pub(crate) is_throttled: bool,
     /// The id of the last entry of each published snapshot, in ascending order. Older snapshots may be
-    /// damaged, because the store verifies only the newest one at startup. They may also be removed already.
+    /// corrupt, because the store verifies only the newest one at startup. They may also be removed already.
     pub(crate) published: Vec<EntryId>,
 }
 
@@ -194,7 +194,7 @@ impl<F: Fs> Worker<F> {
     /// space that the server refuses writes permanently. Also removes partial files that no transfer can
     /// continue.
     fn retire(&mut self) {
-        // If the newest snapshot is damaged, a restart needs the older one. It stays until a write fails for
+        // If the newest snapshot is corrupt, a restart needs the older one. It stays until a write fails for
         // lack of space. Keeping it even then would prevent every later snapshot.
         let intact = self.shared.latest().filter(|newest| !newest.is_unreadable.load(Ordering::Relaxed));
         let needed = intact.map_or(0, |newest| newest.info.length * 2);

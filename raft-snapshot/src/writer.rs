@@ -21,10 +21,10 @@ use crate::error::Closing;
 use crate::format::Trailer;
 use crate::page;
 
-/// Bytes that the writer writes between two syncs.
+/// Bytes that the writer writes between two fsyncs.
 pub(crate) const PIECE_BYTES: u64 = 4 << 20;
 
-/// The maximum time for which the writer pauses after each sync.
+/// The maximum time for which the writer pauses after each fsync.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// A file that is being written. The caller writes the header, then the body, through [`Write`].
@@ -41,7 +41,7 @@ pub(crate) struct FileWriter<'a, F> {
     pages: u64,
     /// Offset of the current page.
     offset: u64,
-    /// Offset and time at which writing started or resumed after the last sync.
+    /// Offset and time at which writing started or resumed after the last fsync.
     piece: (u64, Instant),
     header_bytes: u64,
     hasher: blake3::Hasher,

@@ -268,9 +268,9 @@ impl DiskSpace {
 fn report(dir: &Path, is_low: bool) {
     let dir = dir.display();
     if is_low {
-        tracing::warn!(%dir, "the disk has too little room for the next snapshot: add space, or delete keys");
+        tracing::warn!(%dir, "not enough disk space for the next snapshot: add space, or delete keys");
     } else {
-        tracing::info!(%dir, "the disk has enough room again");
+        tracing::info!(%dir, "the disk has enough free space again");
     }
 }
 

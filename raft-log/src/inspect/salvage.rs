@@ -1,7 +1,7 @@
-//! Finds the entries of a corrupt log that continue a snapshot. Like an inspection, a salvage changes no file.
+//! Salvages a corrupt log: finds the intact entries that can be replayed on top of a snapshot. Changes no file.
 //!
-//! Invariant (one history): the entries come from one recovery pass, and end before the first corrupt entry. The
-//! batches between two passes are lost, and may have truncated the log, so joining passes could mix two histories.
+//! Invariant (one history): the entries come from one recovery pass, and end before the first corrupt entry. The batches
+//! between two passes are lost, and may have truncated the log, so joining passes could mix two histories.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const ANY_NODE: NodeId = NodeId::new(1).expect("not zero");
 pub struct Salvage<F: Fs> {
     /// The node that has written the log, if any file still names it.
     pub node_id: Option<NodeId>,
-    /// Describes each corrupt or missing part of the files, even if it has cost no entry.
+    /// Describes each corrupt or missing part of the files, even if no entry was lost.
     pub problems: Vec<String>,
     /// Whether the log may have continued after [`last`](Self::last).
     pub has_lost_end: bool,
@@ -38,7 +38,7 @@ pub struct Salvage<F: Fs> {
 /// Reads what is left of the log in `dir`, which no process may be writing.
 ///
 /// # Errors
-/// The operator can avoid the loss: a file is inaccessible, has a newer format, or belongs to another node.
+/// A problem that the operator can fix without data loss: a file is inaccessible, has a newer format, or belongs to another node.
 pub fn salvage<F: Fs>(dir: &Path, fs: F) -> Result<Salvage<F>, OpenError> {
     let directory = Directory::new(ReadOnly(fs.clone()), dir);
     let listing = directory.list()?.unwrap_or_default();
@@ -88,7 +88,7 @@ pub fn salvage<F: Fs>(dir: &Path, fs: F) -> Result<Salvage<F>, OpenError> {
 }
 
 impl<F: Fs> Salvage<F> {
-    /// The newest entry of which the files have a trace.
+    /// The newest entry that the files mention, whether or not it is readable.
     pub fn last(&self) -> EntryId {
         self.log.parts.last().map_or(EntryId::ZERO, |part| part.span.last())
     }
@@ -170,7 +170,7 @@ fn header_at<F: Fs>(segment: &Segment<F>, offset: u64) -> Result<Option<BatchHea
     Ok(Window::new(segment).header(offset)?.ok())
 }
 
-/// Fails for a refusal that is not due to corruption.
+/// Describes the corruption that was found. Fails if an error has any other cause.
 fn take_problems<F: Fs>(log: &mut Inspection<F>) -> Result<Vec<String>, OpenError> {
     let mut problems = Vec::new();
     for refusal in log.refusals.drain(..) {

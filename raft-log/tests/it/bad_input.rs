@@ -40,7 +40,7 @@ fn assert_advice(error: &OpenError) {
     let text = error.to_string();
     for part in [
         "restore this directory exactly as it last was, never an older copy",
-        "replace this node by a new one with an empty directory",
+        "replace this node with a new node that has an empty directory",
     ] {
         assert!(text.contains(part), "{text}");
     }
@@ -259,7 +259,7 @@ fn the_error_of_an_unreadable_configuration_names_its_place() {
     assert!(matches!(error, OpenError::Configuration { offset: 4096, index: LogIndex(2), .. }), "{error}");
     let text = error.to_string();
     assert!(text.contains("0000000000000001.seg, offset 4096: configuration entry 2"), "{text}");
-    assert!(text.contains("start the newer program"), "{text}");
+    assert!(text.contains("run the newer version"), "{text}");
 }
 
 #[test]
@@ -346,8 +346,7 @@ fn a_full_disk_prevents_creation_but_not_opening() {
     assert_eq!(opening.opened.recovered.last.index, LogIndex(2));
     let error = create(Path::new("/data/other"), world.fs.clone(), &SMALL, node_id()).unwrap_err();
     assert!(matches!(error, OpenError::NoRoom { needed: 28672, .. }), "{error}");
-    let text =
-        "/data/other: found no room for a segment (expected 28672 bytes); free some space, then try again";
+    let text = "/data/other: not enough disk space for a log segment (needs 28672 bytes); free some space, then try again";
     assert_eq!(error.to_string(), text);
     world.fs.set_capacity(None);
     create(Path::new("/data/other"), world.fs, &SMALL, node_id()).unwrap();

@@ -1,5 +1,5 @@
-//! Damages the files of a log in many ways: flipped bits, zeros, truncation, misplaced pages, missing files.
-//! The log must either report the damage or still have all durable data. It must never return damaged data.
+//! Corrupts the files of a log in many ways: flipped bits, zeros, truncation, misplaced pages, missing files.
+//! The log must either report the corruption or still have all durable data. It must never return corrupt data.
 
 use std::collections::BTreeMap;
 use std::io;

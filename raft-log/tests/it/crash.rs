@@ -1,5 +1,5 @@
 //! Crashes the log at every operation of several scripts, with many possible states of the disk after each
-//! crash. Another test shows that each sync in the code is necessary.
+//! crash. Another test shows that each fsync in the code is necessary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Logs the callers that a listener refuses. Any program can cause a refusal, so the number of lines has a limit.
+//! Logs the client certificates that a TLS listener rejects. The log is rate-limited, because anyone can connect.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// In this time, the log gets at most [`MAX_LINES`] lines, and each refusal once. So a caller that repeats its
-/// attempt does not hide the others.
+/// Each period logs at most [`MAX_LINES`] lines and no duplicates, so a client that keeps retrying does not hide others.
 const PERIOD: Duration = Duration::from_secs(30);
 const MAX_LINES: usize = 10;
 
@@ -32,13 +31,13 @@ impl RefusalLog {
         // A panic never leaves the period invalid, so a poisoned lock is safe to use.
         let admitted = self.0.lock().unwrap_or_else(PoisonError::into_inner).admit(refusal, Instant::now());
         if let Some(omitted) = admitted {
-            tracing::warn!(%remote, subject, %reason, omitted, "refused the certificate of a caller");
+            tracing::warn!(%remote, subject, %reason, omitted, "rejected a client certificate");
         }
     }
 }
 
 impl Period {
-    /// If the refusal gets a line, returns the number of refusals since the last line.
+    /// Returns `None` to suppress this refusal, or else the number of refusals suppressed since the last log line.
     fn admit(&mut self, refusal: [String; 3], now: Instant) -> Option<u64> {
         if self.end.is_none_or(|end| end <= now) {
             self.end = Some(now + PERIOD);

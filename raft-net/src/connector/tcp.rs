@@ -26,13 +26,12 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// closing the connection.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 
-/// The most bytes that wait in the kernel without having been sent. By default, a blocked writer wakes only when a third
-/// of a send buffer of several megabytes is free, so a slow connection would look stalled.
+/// Limits the unsent bytes in the kernel. By default, a blocked writer wakes only when a third of a multi-megabyte send
+/// buffer is free, so a slow connection would look stalled.
 #[cfg(target_os = "linux")]
 const NOT_SENT_BYTES: u32 = 256 << 10;
 
-/// The number of connections that wait to be accepted. All clients of a failed node connect at the same time, and
-/// each one above this number loses a second.
+/// The listen backlog. All clients of a failed node reconnect at once, and those that overflow it wait a second to retry.
 const BACKLOG: i32 = 4096;
 
 /// Connects a client to a node over TCP, or over a Unix socket if the address is `unix://PATH`.
@@ -107,7 +106,7 @@ impl TcpListener {
         Self::bind(address).await.map(Self::for_peers)
     }
 
-    /// Listens for clients on all addresses of IPv4 and, if the machine has it, of IPv6.
+    /// Listens for clients on all IPv4 addresses and, if available, all IPv6 addresses.
     ///
     /// # Errors
     /// See [`bind`](Self::bind).
@@ -147,7 +146,7 @@ impl Listener for TcpListener {
     async fn accept(&mut self) -> io::Result<Accepted> {
         let (stream, remote) = self.listener.accept().await?;
         tune(&stream, self.limit)?;
-        // A socket of IPv6 reports a caller of IPv4 as `::ffff:a.b.c.d`.
+        // An IPv6 socket reports an IPv4 client as `::ffff:a.b.c.d`.
         let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
         Ok(Accepted::new(stream, remote.to_string()))
     }
@@ -155,7 +154,7 @@ impl Listener for TcpListener {
 
 impl Drop for TcpListener {
     fn drop(&mut self) {
-        // A child process has a copy of the socket until it executes its program. That copy must not keep the port.
+        // A forked child shares the socket until it calls `exec`, and must not keep the port bound.
         _ = rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both);
     }
 }

@@ -30,7 +30,7 @@ enum State {
     Failed,
 }
 
-/// What the handshake of one caller needs.
+/// The inputs to one server-side handshake.
 pub(super) struct Handshaker {
     pub(super) source: Option<(IpAddr, AddressCheck)>,
     pub(super) tls: Arc<Tls>,
@@ -59,7 +59,7 @@ impl Handshaker {
     }
 
     async fn with_either_scheme(self, stream: BoxStream) -> io::Result<BoxStream> {
-        // The buffer has only the first byte. Longer reads pass it by.
+        // Only the first byte is buffered. Longer reads bypass the buffer.
         let mut stream = BufReader::with_capacity(1, stream);
         if stream.fill_buf().await? == [HANDSHAKE_RECORD] {
             return self.with_tls(Box::new(stream)).await;
@@ -114,7 +114,7 @@ fn is_about_certificate(error: &io::Error) -> bool {
     matches!(tls, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented))
 }
 
-/// Logs a refusal. The kind of the error tells the owner of the stream that it needs no further line.
+/// Logs a refusal. The returned error's kind tells the stream's owner not to log it again.
 fn refuse(access: &Access, verifier: &Verifier, reason: io::Error) -> io::Error {
     access.log_refusal(verifier.subject(), &reason);
     rules::refused(reason.to_string())

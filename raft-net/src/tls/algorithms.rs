@@ -1,4 +1,4 @@
-//! Selects the versions and the cipher suites.
+//! Selects the permitted TLS versions and cipher suites.
 
 use rustls::SupportedCipherSuite;
 use rustls::crypto::CryptoProvider;
@@ -29,7 +29,8 @@ pub(super) fn provider(options: &TlsOptions) -> Result<CryptoProvider, TlsError>
         }
     });
     if provider.cipher_suites.is_empty() {
-        let reason = "the oldest version, the newest version and the cipher suites exclude each other";
+        let reason =
+            "no TLS version satisfies the configured minimum version, maximum version and cipher suites";
         return Err(TlsError::Options { reason: reason.to_owned() });
     }
     Ok(provider)
@@ -39,7 +40,7 @@ fn name(suite: &SupportedCipherSuite) -> String {
     suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_")
 }
 
-/// Go also names the suites with ChaCha20 without their hash.
+/// Like Go, also accepts the ChaCha20 suite names without the hash suffix.
 fn is_listed(listed: &[String], name: &str) -> bool {
     let short = name.replace("POLY1305_SHA256", "POLY1305");
     listed.iter().any(|item| [name, &short].contains(&item.trim()))

@@ -1,9 +1,10 @@
-//! Decides whether the trusted authorities stand behind a chain of certificates, with the rules of Go's `crypto/x509`.
+//! Verifies a certificate chain against the trusted CAs, following the rules of Go's `crypto/x509`.
 //!
-//! `search` finds the paths to an authority, and `paths` validates them. Its libraries take a trusted authority as a name
-//! and a key. So this file checks what each certificate of a path says about itself, including that of the authority.
+//! `search` builds the paths from the leaf certificate to a CA, and `paths` validates them with webpki or certval. Those
+//! libraries treat a trusted CA as just a name and a key, so this module checks the validity period, key usage and basic
+//! constraints of every certificate on the path, including the CA's.
 //!
-//! Invariant (only authorities sign): a certificate in the file that is no authority admits only itself.
+//! Invariant (only authorities sign): a non-CA certificate in the CA file is trusted itself, but never as an issuer.
 
 use std::time::Duration;
 
@@ -18,10 +19,10 @@ use super::search::{Search, SignedPath};
 use super::signatures;
 use super::x509::{Certificate, Purpose};
 
-/// The most paths of one chain that the libraries validate.
+/// The maximum number of paths validated per chain.
 const MAX_VALIDATIONS: usize = 8;
 
-/// The extensions that may be critical, because the checks observe them or because they restrict nothing.
+/// The extensions that may be marked critical, because they are either enforced or restrict nothing.
 const UNDERSTOOD: [ObjectIdentifier; 10] = [
     rfc5280::ID_CE_KEY_USAGE,
     rfc5280::ID_CE_SUBJECT_ALT_NAME,
@@ -35,18 +36,18 @@ const UNDERSTOOD: [ObjectIdentifier; 10] = [
     rfc5280::ID_CE_INHIBIT_ANY_POLICY,
 ];
 
-/// The certificates of a file of authorities.
+/// The certificates in a CA file.
 #[derive(Debug, Default)]
 pub(super) struct Authorities {
     pub(super) certificates: Vec<Certificate>,
-    /// The names by which a caller selects its certificate.
+    /// The CA names sent to a client, so that it can choose its certificate.
     pub(super) subjects: Vec<DistinguishedName>,
-    /// Why further certificates of the file are left out.
+    /// The errors of the certificates that could not be decoded and were skipped.
     undecodable: Vec<Flaw>,
 }
 
 impl Authorities {
-    /// Fails if `der` is no certificate at all.
+    /// Fails if `der` is not a certificate.
     pub(super) fn add(&mut self, der: &CertificateDer<'_>) -> Result<(), webpki::Error> {
         let anchor = webpki::anchor_from_trusted_cert(der)?;
         match Certificate::parse(der) {
@@ -63,7 +64,7 @@ impl Authorities {
         self.certificates.iter().any(|listed| listed.der == certificate.der)
     }
 
-    /// `chain` starts with the certificate of the other end, and is not empty.
+    /// `chain` must start with the leaf certificate.
     pub(super) fn verify(&self, chain: &[Certificate], purpose: Purpose, now: UnixTime) -> Result<(), Flaw> {
         check_use(&chain[0], purpose, now)?;
         if self.contains(&chain[0]) {
@@ -72,7 +73,7 @@ impl Authorities {
         self.find_path(chain, purpose, now).map_err(|flaw| self.unsupported_algorithm(chain).unwrap_or(flaw))
     }
 
-    /// Tries each path whose signatures lead to an authority. If none is valid, returns the flaw of the first one.
+    /// Tries each correctly signed path to a CA. If none is valid, returns the first path's error.
     fn find_path(&self, chain: &[Certificate], purpose: Purpose, now: UnixTime) -> Result<(), Flaw> {
         let own = &chain[0];
         let mut search = Search::new(chain, &self.certificates);
@@ -92,7 +93,7 @@ impl Authorities {
         Err(first_flaw.unwrap_or_else(|| self.why_no_path(own, &search.named_issuers(), purpose, now)))
     }
 
-    /// A flaw of an issuer comes first, because it also counts for a program that trusts other authorities.
+    /// Prefers to report an invalid issuer, because that problem remains whichever CAs are trusted.
     fn why_no_path(
         &self,
         own: &Certificate,
@@ -112,7 +113,7 @@ impl Authorities {
         last.flaw(Reason::UnknownIssuer(last.issuer()))
     }
 
-    /// The search takes a signature with an unsupported key or algorithm for a wrong one.
+    /// Looks for an unsupported key or algorithm, which the search cannot distinguish from a bad signature.
     fn unsupported_algorithm(&self, chain: &[Certificate]) -> Option<Flaw> {
         let signed = chain.iter().filter(|certificate| !self.contains(certificate));
         let is_issuer = |issuer: &&Certificate| signed.clone().any(|below| below.names_as_issuer(issuer));
@@ -120,7 +121,7 @@ impl Authorities {
         keys.chain(signed.clone().map(signatures::check_algorithm)).find_map(Result::err)
     }
 
-    /// The certificates of the file whose signatures count for nothing.
+    /// The problems that prevent certificates in the CA file from acting as issuers.
     pub(super) fn flaws(&self, now: UnixTime) -> impl Iterator<Item = Flaw> {
         let check = move |own| check_certificate(own, now).and_then(|()| check_issuer(own, 0)).err();
         self.certificates.iter().filter_map(check).chain(self.undecodable.iter().cloned())
@@ -128,14 +129,14 @@ impl Authorities {
 }
 
 fn check_path(path: &SignedPath<'_>, purpose: Purpose, now: UnixTime) -> Result<(), Flaw> {
-    // Only version 3 has extensions, so the flag of an earlier version means nothing. `[RFC 5280 §6.1.4]`
+    // Only X.509 version 3 has extensions, so ignore the CA flag in earlier versions. `[RFC 5280 §6.1.4]`
     for intermediate in &path.intermediates {
         require(intermediate.is_version_3(), intermediate, Reason::OldIntermediate)?;
     }
     check_issuers(path.issuers(), purpose, now)
 }
 
-/// `issuers` starts with the one that has signed the certificate of the other end.
+/// `issuers` starts with the leaf certificate's issuer.
 fn check_issuers<'a>(
     issuers: impl Iterator<Item = &'a Certificate>,
     purpose: Purpose,
@@ -184,10 +185,10 @@ fn has_usual_name_constraints(certificate: &Certificate) -> bool {
     certificate.constrained_names().is_some_and(|names| names.iter().flatten().all(is_usual))
 }
 
-/// `below` counts the authorities between `issuer` and the certificate of the other end.
+/// `below` is the number of intermediate CAs between `issuer` and the leaf certificate.
 fn check_issuer(issuer: &Certificate, below: usize) -> Result<(), Flaw> {
-    // Enforces invariant `only authorities sign`. Earlier versions of X.509 have no flag for an authority.
-    // `check_path` refuses those as intermediate certificates.
+    // Enforces invariant `only authorities sign`. X.509 versions before 3 have no CA flag, and `check_path` rejects them
+    // as intermediates.
     let is_too_old = !issuer.is_version_3() && issuer.constraints.is_none();
     require(issuer.is_authority() || is_too_old, issuer, Reason::NoAuthority)?;
     require(issuer.has_key_usage_of_issuer(), issuer, Reason::NoCertificateSigning)?;

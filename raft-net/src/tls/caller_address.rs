@@ -1,4 +1,4 @@
-//! Checks that a caller connects from a machine that its certificate names.
+//! Checks that an incoming connection's source address matches a host in its client certificate.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,13 +13,13 @@ use tokio::time::Instant;
 use super::reverse_names::reverse_names;
 use super::rules::refused;
 
-/// A check that takes longer can outlast the time limit of its handshake, for example if a name server is down.
+/// A check slower than this is cached, because it can outlast the handshake timeout, as when a DNS server is down.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// The time for which the success of a slow check admits the further connections of the caller.
+/// How long a slow, successful check stays cached.
 const VALID_FOR: Duration = Duration::from_mins(1);
 
-/// The end of the validity of each slow check, by the caller's address and the hosts of its certificate.
+/// The expiry of each cached check, by source address and certificate hosts.
 type Passed = BTreeMap<(IpAddr, Vec<String>), Instant>;
 
 /// Clones share the results of slow checks.
@@ -65,7 +65,7 @@ async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
         }
     }
     let is_covered = |name: &String| hosts.iter().any(|host| covers(host, name));
-    // The resolver of the system comes first, because it can have other sources than files and DNS.
+    // The system resolver comes first, because it can have other sources than files and DNS.
     let mut names = Vec::from_iter(spawn_blocking(move || dns_lookup::lookup_addr(&source)).await?);
     if names.first().is_some_and(|first| !is_covered(first)) {
         names.extend(spawn_blocking(move || reverse_names(source)).await?);
@@ -73,12 +73,12 @@ async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
     if names.iter().any(is_covered) {
         return Ok(());
     }
-    // A name server changes the order, and the log omits only a refusal that it has seen before.
+    // DNS servers vary the order, which would defeat the log's duplicate suppression.
     names.sort();
     names.dedup();
     Err(refused(format!(
-        "the caller connects from {source}, which has the names {names:?} (expected a host of its certificate, \
-         {hosts:?}): add the address to the certificate, or disable the check of addresses"
+        "the client connected from {source}, which resolves to {names:?} (expected a host in its certificate, \
+         {hosts:?}): add the address to the certificate, or disable the address check"
     )))
 }
 

@@ -1,4 +1,4 @@
-//! Lists when the certificates expire on which connections depend.
+//! Lists the expiry times of the local certificates and their CAs.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -9,7 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use super::x509::Certificate;
 use super::{Tls, signatures};
 
-/// The end of a certificate on which connections depend.
+/// The expiry time of a certificate that connections depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Expiry {
@@ -22,18 +22,18 @@ pub struct Expiry {
 }
 
 impl Tls {
-    /// Returns the ends of the local certificates, of the intermediate certificates above them, and of the authorities in
-    /// the configured file. The list follows the files when they change.
+    /// Returns the expiry times of the local certificates, their intermediates, and the CAs in the CA file. The list
+    /// reflects reloaded files.
     ///
-    /// An issuer is left out if its file also has a renewed one, with the same subject and key. An expired authority is
-    /// listed only if a local certificate leads to it and to no valid one, or if the file has no valid authority.
+    /// An issuer is omitted if the same file contains its renewal, with the same subject and key. An expired CA is listed
+    /// only if a local certificate chains to it and to no valid CA, or if the file has no valid CA.
     pub fn expiries(&self) -> Vec<Expiry> {
         let current = self.current();
         let authorities = current.authorities().unwrap_or_default();
         let owns = [current.own(), current.dialling()].into_iter().flatten();
         let files: Vec<_> =
             owns.filter_map(|own| Some((own.path.clone(), own.chain().ok()?.to_vec()))).collect();
-        // Handshakes need the lock, so they do not wait for the checks of signatures below.
+        // Check signatures outside the lock, which handshakes need.
         drop(current);
 
         let trusted = &authorities.certificates;
@@ -59,7 +59,7 @@ impl Tls {
     }
 }
 
-/// Returns the ends of the certificates in a file, or none if the file cannot be read.
+/// Returns the expiry times of the certificates in a file, or an empty list if the file is unreadable.
 #[doc(hidden)]
 #[must_use]
 pub fn expiries_in(path: &Path) -> Vec<Expiry> {
@@ -80,7 +80,7 @@ fn add(expiries: &mut Vec<Expiry>, path: &Path, certificate: &Certificate) {
     }
 }
 
-/// The first certificate of `sent`, followed by the others that have signed it or one of its issuers.
+/// The leaf certificate of `sent`, followed by its direct and indirect issuers.
 fn with_issuers(sent: &[Certificate]) -> Vec<&Certificate> {
     let mut chain = vec![&sent[0]];
     let mut unused: Vec<_> = sent[1..].iter().collect();
@@ -98,7 +98,7 @@ fn is_renewed(certificate: &Certificate, file: &[Certificate]) -> bool {
     file.iter().any(|other| other.has_subject_and_key_of(certificate) && other.end() > certificate.end())
 }
 
-/// The other end uses the root in its file of authorities, and ignores a copy that it receives.
+/// A peer uses the root from its own CA file, and ignores a copy sent in the handshake.
 fn is_copy_of_root(sent: &Certificate, trusted: &[Certificate]) -> bool {
     sent.names_as_issuer(sent) && trusted.iter().any(|root| root.has_subject_and_key_of(sent))
 }

@@ -1,7 +1,7 @@
-//! Holds the certificates, and reads their files again to notice changes.
+//! Holds the current certificates, CAs and CRLs, and reloads their files when they change.
 //!
-//! Invariant (files are independent): a file that cannot be loaded delays no change of another file. Only a
-//! certificate and its key change together.
+//! Invariant (files are independent): an invalid file never blocks the reload of another file, except that a certificate
+//! and its key are reloaded together.
 
 use std::panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
@@ -66,8 +66,8 @@ pub enum TlsError {
         /// The error from rustls.
         source: rustls::Error,
     },
-    /// The certificate of the authority cannot be used.
-    #[error("{}: cannot use the certificate of the authority: {reason}", path.display())]
+    /// The CA certificate is unusable.
+    #[error("{}: cannot use the CA certificate: {reason}", path.display())]
     Authority {
         /// The file.
         path: PathBuf,
@@ -101,7 +101,7 @@ impl TlsError {
 #[derive(Debug)]
 pub struct Tls {
     pub(super) options: TlsOptions,
-    /// It never changes, and the released type is `UnwindSafe`.
+    /// Keeps `Tls` `UnwindSafe`, as released. This is sound because the provider is immutable.
     provider: AssertUnwindSafe<Arc<CryptoProvider>>,
     current: Mutex<Current>,
 }
@@ -114,13 +114,13 @@ const _: fn() = || {
 #[derive(Debug)]
 pub(super) struct Current {
     authorities: Option<Watched<Authorities>>,
-    /// The authorities for servers if the options have none.
+    /// The CAs that verify servers if no CA file is configured.
     default_authorities: Arc<Authorities>,
     own: Option<Watched<LocalCert>>,
     /// The separate certificate for outgoing connections.
     dialling: Option<Watched<LocalCert>>,
     revoked: Option<Watched<Revoked>>,
-    /// Whether `own` has been a valid certificate with [`NODE_NAME`]. Only such a certificate then replaces it.
+    /// Whether `own` was ever a valid node certificate (with [`NODE_NAME`]). If so, its replacement must be valid too.
     is_node: bool,
     checked: Instant,
 }
@@ -143,7 +143,7 @@ impl Tls {
         Ok(Self { options, provider: AssertUnwindSafe(provider), current: Mutex::new(current) })
     }
 
-    /// Whether an authority of `other` is one of this value's authorities, or names one of them as its issuer.
+    /// Whether a CA of `other` is among this value's CAs, or names one of them as its issuer.
     pub fn trusts_authority_of(&self, other: &Self) -> bool {
         let [ours, theirs] = [self, other].map(|tls| tls.current().authorities().unwrap_or_default());
         theirs.certificates.iter().any(|their| {
@@ -154,7 +154,7 @@ impl Tls {
         })
     }
 
-    /// Whether the separate certificate for outgoing connections is one that no server can use.
+    /// Whether outgoing connections use a separate, client-only certificate.
     pub(super) fn dials_as_client(&self) -> bool {
         self.current()
             .dialling
@@ -204,7 +204,7 @@ impl Tls {
             .with_client_cert_verifier(verifier.clone())
             .with_cert_resolver(current.own().expect("a listener has a certificate").resolver.clone());
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        // A resumed session skips the verification, so it would outlast its certificate and its authority.
+        // A resumed session skips the verification, so it would outlast its certificate and its CA.
         (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
         (config.into(), verifier)
     }
@@ -247,10 +247,10 @@ impl Current {
 
     fn refresh(&mut self, options: &TlsOptions) {
         if let Some(revoked) = &mut self.revoked {
-            revoked.refresh("revocations", |files| loaded::revoked(&files[0]));
+            revoked.refresh("CRLs", |files| loaded::revoked(&files[0]));
         }
         if let Some(authorities) = &mut self.authorities {
-            authorities.refresh("authorities", |files| {
+            authorities.refresh("CA certificates", |files| {
                 let new = loaded::authorities(&files[0])?;
                 for flaw in new.flaws(UnixTime::now()) {
                     tracing::warn!("{}", TlsError::flawed(&files[0].path, &flaw));
@@ -292,7 +292,7 @@ impl Current {
         self.authorities.as_ref().map(|authorities| Arc::clone(&authorities.value))
     }
 
-    /// The authorities of servers, or `None` if any server is accepted.
+    /// The CAs that verify servers, or `None` if any server is accepted.
     pub(super) fn of_servers(&self, options: &TlsOptions) -> Option<Arc<Authorities>> {
         let authorities = self.authorities().unwrap_or_else(|| Arc::clone(&self.default_authorities));
         (options.servers != Servers::Unverified).then_some(authorities)

@@ -1,4 +1,4 @@
-//! Why a certificate is refused, and what the operator can do.
+//! Certificate validation errors. A [`Flaw`] names the certificate, the problem and the fix.
 
 use std::{fmt, io};
 
@@ -24,19 +24,19 @@ pub(super) enum Reason {
     #[error("is not valid before {0}: check the clocks")]
     Early(DateTime),
     #[error(
-        "has the unknown issuer {0:?}: each end needs a certificate of the same authority, followed by its \
+        "has the unknown issuer {0:?}: each end needs a certificate from the same CA, followed by its \
          intermediate certificates"
     )]
     UnknownIssuer(String),
-    #[error("has no valid signature of its issuer {0:?}: each end needs a certificate of the same authority")]
+    #[error("has no valid signature from its issuer {0:?}: each end needs a certificate from the same CA")]
     Signature(String),
     #[error(
-        "is no authority, so it stands only for itself: if it should sign others, reissue it with \
+        "is not a CA, so it cannot sign other certificates: if it should, reissue it with \
          basicConstraints=critical,CA:TRUE"
     )]
     NoAuthority,
     #[error(
-        "is an intermediate authority without X.509 version 3: reissue it with basicConstraints=critical,CA:TRUE"
+        "is an intermediate CA without X.509 version 3: reissue it with basicConstraints=critical,CA:TRUE"
     )]
     OldIntermediate,
     #[error(
@@ -45,9 +45,11 @@ pub(super) enum Reason {
     TooManyIssuers,
     #[error("may not sign certificates: if it should, reissue it with keyUsage=keyCertSign")]
     NoCertificateSigning,
-    #[error("has {found} authorities below it (expected at most {most}): reissue it with a larger pathlen")]
+    #[error(
+        "has {found} intermediate CAs below it (expected at most {most}): reissue it with a larger pathlen"
+    )]
     PathLength { found: usize, most: u64 },
-    #[error("has a name that an authority of its chain does not permit: reissue it with permitted names")]
+    #[error("has a name that a CA in its chain does not permit: reissue it with permitted names")]
     NameConstraint,
     #[error("lacks the extended key usage {0}: reissue it with extendedKeyUsage=serverAuth,clientAuth")]
     Purpose(Purpose),
@@ -64,18 +66,18 @@ pub(super) enum Reason {
         "is signed with {0} (expected SHA-256, SHA-384, SHA-512 or Ed25519): reissue it with openssl x509 -req -sha256"
     )]
     Algorithm(String),
-    #[error("has X.509 version 1, or is itself the authority: create one with kvctl cert")]
+    #[error("has X.509 version 1, or is the CA certificate itself: issue a new certificate with kvctl cert")]
     Simple,
     #[error("is not valid for name {expected:?} (it has {found:?}): {}", remedy_for(expected))]
     Host { expected: String, found: Vec<String> },
-    #[error("has an invalid chain ({0}): reissue it directly from the authority, with the usual extensions")]
+    #[error("has an invalid chain ({0}): reissue it directly from the CA, with the usual extensions")]
     Chain(String),
 }
 
 fn remedy_for(host: &str) -> &'static str {
     match host {
         NODE_NAME => "add this name, or verify the host instead (kvctl --tls-verify-host, kvd --peer-cert)",
-        _ => "use a host that the certificate names, or reissue it with this one in subjectAltName",
+        _ => "use a host that the certificate names, or reissue it with this host in subjectAltName",
     }
 }
 

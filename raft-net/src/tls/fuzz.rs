@@ -1,8 +1,8 @@
-//! The target `certificates` of `cargo xtask fuzz`: chains, revocation lists and PEM files.
+//! The `certificates` target of `cargo xtask fuzz`, which covers chains, CRLs and PEM files.
 //!
-//! The input is DER with braces instead of lengths, so a mutation can change the size of a value. `$` and a digit stand
-//! for one of four public keys. `|` separates the certificates of a chain. Each starts with the digit of the key that
-//! signs it here, so mutations pass the check of the signature.
+//! The input is DER with braces instead of lengths, so that a mutation can resize a value. `$` and a digit stand for one
+//! of four public keys, and `|` separates the certificates of a chain. Each certificate starts with the digit of its
+//! signing key. The target signs after mutation, so that mutated certificates still have valid signatures.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,7 +29,7 @@ const NOW: Duration = Duration::from_secs(1_800_000_000);
 
 const ED25519: &[u8] = b"\x30\x05\x06\x03\x2b\x65\x70";
 
-/// Panics at a finding. Returns whether the input is a valid chain or file.
+/// Returns whether the input is a valid chain or file. Panics if it exposes a bug.
 pub fn check(input: &[u8]) -> bool {
     match input {
         [b'F', file @ ..] => check_file(&der(file)),
@@ -183,7 +183,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     const MAPPINGS: &[u8] = b"\x21\x04{0{0{\x06{*\x03\x04}\x06{*\x03\x05}}}}";
     const EXPLICIT_POLICY: &[u8] = b"\x24\x04{0{\x80{\0}\x81{\x01}}}";
     const UNUSUAL_POLICY: &[u8] = b"\x20\x04{0{0{\x06{\x88\x37\x01}}}}";
-    // The extensions of the authority, the other end and the intermediate. certval decides all but the first chain.
+    // The extensions of the CA, the other end and the intermediate. certval decides all but the first chain.
     let chains: [[&[&[u8]]; 3]; 8] = [
         [&[AUTHORITY, USAGE], &[NAMES, PURPOSES], &[AUTHORITY, TREES]],
         [&[AUTHORITY, TREES], &[NAMES, AUTHORITY], &[AUTHORITY, USAGE]],

@@ -1,6 +1,6 @@
-//! Compares a host with the names of a certificate. `[RFC 6125 §6.4]`
+//! Matches a host against a certificate's subject alternative names. `[RFC 6125 §6.4]`
 //!
-//! webpki refuses a wildcard before a single label, such as `*.etcd`, because no public site may have one.
+//! webpki's matching is too strict: it rejects wildcards such as `*.etcd`, which public sites may not use.
 
 use std::net::IpAddr;
 

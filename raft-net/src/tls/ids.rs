@@ -1,10 +1,10 @@
-//! Copies a certificate, with a stand-in for each object identifier that x509-cert cannot decode.
+//! Makes certificates with unusual object identifiers (OIDs) decodable.
 //!
-//! x509-cert and certval refuse ids that are longer than 39 bytes, that have a number above 32 bits, or that start with
-//! `2.40` or more. No rule depends on the meaning of such an id. So both libraries read the copy, and only the checks of
-//! signatures and webpki read the original.
+//! x509-cert and certval reject OIDs that exceed 39 bytes, have an arc wider than 32 bits, or start with `2.40` or
+//! higher. No validation rule depends on what such an OID means, so both libraries get a copy of the certificate in which
+//! a placeholder (a *stand-in*) replaces it. Signature checks and webpki use the original.
 //!
-//! Invariant (stand-ins keep equality): two ids of the copies are equal only if their originals are equal.
+//! Invariant (stand-ins keep equality): two OIDs in the copies are equal only if the originals are equal.
 
 use std::collections::BTreeMap;
 
@@ -14,17 +14,17 @@ use x509_cert::der::{Decode, Encode, Length, Reader, SliceReader};
 
 const OCTET_STRING: u8 = 0x04;
 const OBJECT_IDENTIFIER: u8 = 0x06;
-/// The tag of an alternative name that is an id.
+/// The tag of a subject alternative name that is an OID.
 const REGISTERED_ID: u8 = 0x88;
 const EXTENSIONS: u8 = 0xa3;
 const CONSTRUCTED: u8 = 0x20;
-/// The bits of a tag that continues in further bytes.
+/// These bits mark a multi-byte tag.
 const LONG_TAG: u8 = 0x1f;
 
 /// The first byte of each stand-in. It means `0.39`, which is not assigned.
 const STAND_IN: u8 = 39;
 
-/// The libraries decode no id below this depth.
+/// The libraries decode no OID that is nested more deeply.
 const MAX_DEPTH: usize = 16;
 
 /// The part of a certificate that contains an element.
@@ -39,19 +39,19 @@ enum Place {
 #[derive(Clone, Debug)]
 pub(super) struct Decodable {
     pub(super) der: Vec<u8>,
-    /// The original of each stand-in that a message can contain, both in dotted form.
+    /// Maps stand-ins to the original OIDs, for error messages. Both are in dotted form.
     originals: BTreeMap<String, String>,
 }
 
 impl Decodable {
-    /// Keeps each malformed part, so that the decoder refuses it.
+    /// Copies malformed parts unchanged, so that the decoder still rejects them.
     pub(super) fn new(original: &[u8]) -> Self {
         let mut copy = Self { der: Vec::new(), originals: BTreeMap::new() };
         copy.der = copy.elements(original, Place::Fields, 0).unwrap_or_else(|| original.to_vec());
         copy
     }
 
-    /// Returns the id that the original has where the copy has `id`.
+    /// Translates an OID in the copy back to the original.
     pub(super) fn original<'a>(&'a self, id: &'a str) -> &'a str {
         self.originals.get(id).map_or(id, String::as_str)
     }
@@ -73,7 +73,7 @@ impl Decodable {
         Some(copy)
     }
 
-    /// Returns `None` if the copy keeps the contents of an element.
+    /// Returns `None` if the element's contents need no change.
     fn contents(&mut self, tag: u8, contents: &[u8], place: Place, depth: usize) -> Option<Vec<u8>> {
         match (place, tag) {
             _ if depth > MAX_DEPTH => None,
@@ -106,12 +106,12 @@ fn stand_in(id: &[u8]) -> Option<Vec<u8>> {
     Some(stand_in)
 }
 
-/// Each number has seven bits in a byte. The eighth bit is set in all its bytes but the last. `[X.690 §8.19]`
+/// Splits an OID into its base-128 arcs. The high bit is set in every byte of an arc except the last. `[X.690 §8.19]`
 fn numbers(id: &[u8]) -> impl Iterator<Item = &[u8]> {
     id.split_inclusive(|byte| *byte < 0x80)
 }
 
-/// Returns `None` if a number has more than 31 bits. etcd refuses those as the ids of extensions and in names.
+/// Returns `None` if an arc exceeds 31 bits. etcd rejects such OIDs in names and as extension ids.
 fn dotted(id: &[u8]) -> Option<String> {
     let mut parts = Vec::new();
     for bytes in numbers(id) {

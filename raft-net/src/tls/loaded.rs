@@ -1,4 +1,4 @@
-//! Decodes the files: the authorities, a local certificate with its key, and the revocation lists.
+//! Decodes CA files, CRL files, and local certificates with their keys.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use super::pem::sections;
 use super::x509::{Certificate, revocation_list};
 use super::{Identity, TlsError, signatures};
 
-/// The files in which Debian, Red Hat, SUSE and Alpine keep the authorities of the system.
+/// The system CA bundles of Debian, Red Hat, SUSE and Alpine.
 const SYSTEM_BUNDLES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -47,7 +47,7 @@ impl File {
                 Err(self.unreadable(expected, format!("the file contains no {expected}")))
             }
             Ok(found) => Ok(found),
-            Err(_) => Err(self.unreadable(expected, "the file is not in the format PEM".to_owned())),
+            Err(_) => Err(self.unreadable(expected, "the file is not in PEM format".to_owned())),
         }
     }
 
@@ -73,7 +73,7 @@ pub(super) struct LocalCert {
 }
 
 impl LocalCert {
-    /// `files` are those of the identity.
+    /// `files` are the identity's certificate and key files, if it has any.
     pub(super) fn decode(identity: &Identity, files: &[File]) -> Result<Self, TlsError> {
         let (path, sent, key): (_, Vec<CertificateDer<'_>>, _) = match &identity.0 {
             Source::Files { certificate: path, .. } => {
@@ -86,7 +86,7 @@ impl LocalCert {
         let first = Certificate::parse(&sent[0]).ok();
         first.iter().try_for_each(signatures::check_key).map_err(|flaw| TlsError::flawed(&path, &flaw))?;
         let Some(key) = signatures::signing_key(key) else {
-            let reason = "the key is damaged or has an unsupported kind (expected RSA with 2048 to 4096 bits, P-256, \
+            let reason = "the key is corrupt or of an unsupported type (expected RSA with 2048 to 4096 bits, P-256, \
                           P-384, P-521 or Ed25519): reissue the certificate with such a key";
             return Err(TlsError::Identity { path, source: rustls::Error::General(reason.to_owned()) });
         };
@@ -127,33 +127,33 @@ pub(super) fn system_authorities() -> Result<Authorities, TlsError> {
     {
         for der in File::read(&path).sections::<CertificateDer<'_>>("certificate")? {
             if let Err(error) = authorities.add(&der) {
-                tracing::debug!(%error, "skipping an authority of the system");
+                tracing::debug!(%error, "skipping an unusable system CA certificate");
             }
         }
     }
     Ok(authorities)
 }
 
-/// The revocation lists of a file.
+/// The CRLs of a file.
 #[derive(Debug, Default)]
 pub(super) struct Revoked {
     pub(super) serials: BTreeSet<Vec<u8>>,
-    /// The earliest time by which an issuer has promised a newer list.
+    /// The earliest `nextUpdate` time of the CRLs.
     pub(super) next_update: Option<DateTime>,
 }
 
-/// Reads one list as DER, or several as PEM. As in etcd, a list applies whatever its issuer, signature and dates are.
+/// Reads one DER CRL or several PEM CRLs. As in etcd, a CRL applies regardless of its issuer, signature and dates.
 pub(super) fn revoked(file: &File) -> Result<Revoked, TlsError> {
-    let expected = "revocation list";
+    let expected = "CRL";
     let lists: Vec<CertificateRevocationListDer<'_>> = match file.contents.as_deref() {
         Ok(der @ [0x30, 0x81..=0x84, ..]) => vec![der.into()],
-        // A list of less than 130 bytes can start like a text.
+        // A DER CRL shorter than 130 bytes can start with bytes that look like text.
         Ok(der) if revocation_list(der).is_some() => vec![der.into()],
         _ => file.sections(expected)?,
     };
     let mut revoked = Revoked::default();
     for list in &lists {
-        let damaged = || file.unreadable(expected, "the list is damaged".to_owned());
+        let damaged = || file.unreadable(expected, "the CRL is malformed".to_owned());
         let list = revocation_list(list).ok_or_else(damaged)?;
         revoked.serials.extend(list.serials.into_iter().map(<[u8]>::to_vec));
         revoked.next_update = revoked.next_update.into_iter().chain(list.next_update).min();

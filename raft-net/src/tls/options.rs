@@ -1,14 +1,14 @@
-//! The certificates and the rules of one end of a connection.
+//! TLS options: the certificates to present, and how to verify the other end.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// The files and the rules of one port, or of a client.
+/// The TLS options of a listener or a client.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct TlsOptions {
-    /// The PEM file with the trusted authorities. Without it, a listener asks for no certificate.
+    /// The PEM file with the trusted CAs. Without it, a listener does not request client certificates.
     pub authority: Option<PathBuf>,
     /// The local certificate. Optional for a client.
     pub identity: Option<Identity>,
@@ -16,15 +16,15 @@ pub struct TlsOptions {
     pub dial_identity: Option<Identity>,
     /// How an outgoing connection verifies the other end.
     pub servers: Servers,
-    /// A revocation list, as PEM or DER. A certificate with one of its serial numbers is refused.
+    /// A CRL file in PEM or DER format. Certificates whose serial numbers it lists are rejected.
     pub revocations: Option<PathBuf>,
-    /// If not empty, a certificate of the other end needs one of these common names.
+    /// If not empty, the other end's certificate must have one of these common names.
     pub allowed_common_names: Vec<String>,
-    /// If not empty, a certificate of the other end must be valid for one of these hosts.
+    /// If not empty, the other end's certificate must be valid for one of these hosts.
     pub allowed_hosts: Vec<String>,
     /// Whether a caller whose certificate names hosts must connect from one of them.
     pub checks_caller_address: bool,
-    /// Whether the other end may use the certificate of an authority in `authority`, and a caller one of X.509 version 1.
+    /// Whether to accept a trusted CA certificate as the other end's own, and X.509 version 1 client certificates.
     pub accepts_simple_certificates: bool,
     /// The oldest permitted version.
     pub min_version: Option<TlsVersion>,
@@ -34,16 +34,16 @@ pub struct TlsOptions {
     pub cipher_suites: Vec<String>,
 }
 
-/// What the certificate of a server must prove.
+/// How a server's certificate is verified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Servers {
-    /// It contains [`NODE_NAME`](super::NODE_NAME).
+    /// The certificate must contain [`NODE_NAME`](super::NODE_NAME).
     #[default]
     Node,
-    /// It contains the host of the dialled address. Without an authority, those of the operating system apply.
+    /// The certificate must match the dialled host. Without a CA file, the system CAs are trusted.
     Host,
-    /// Nothing: the connection is encrypted, but the server can be any program.
+    /// The connection is encrypted, but the server is not authenticated.
     Unverified,
 }
 
@@ -85,7 +85,7 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// A version of the protocol.
+/// A TLS protocol version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum TlsVersion {

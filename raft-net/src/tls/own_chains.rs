@@ -1,4 +1,4 @@
-//! Verifies the local certificates as other programs do, so that an operator learns of a flaw before a connection fails.
+//! Verifies the local certificates as a peer or client would, to warn the operator before connections fail.
 
 use rustls::pki_types::UnixTime;
 
@@ -8,7 +8,8 @@ use super::x509::Purpose;
 use super::{Tls, TlsError};
 
 impl Tls {
-    /// Returns why a node with the same options would refuse this one, when it dials `address` or accepts its call.
+    /// Returns the errors with which a peer with the same options would reject this node, either when connecting to it at
+    /// `address` or when accepting a connection from it.
     pub fn flaws_as_node(&self, address: &str) -> Vec<TlsError> {
         let (current, now) = (self.current(), UnixTime::now());
         let roles = [
@@ -23,8 +24,8 @@ impl Tls {
         flaws.collect()
     }
 
-    /// Returns why clients would refuse the local certificate. They can trust another authority than this end does, and
-    /// can dial any host. So neither an unknown issuer nor a missing host is a flaw.
+    /// Returns why clients would reject the local certificate. Ignores an unknown issuer and a host mismatch, because
+    /// clients may trust a different CA and dial any host.
     pub fn flaw_as_server(&self) -> Option<TlsError> {
         let current = self.current();
         let (own, authorities) = (current.own()?, current.authorities().unwrap_or_default());
@@ -36,7 +37,7 @@ impl Tls {
         (!is_foreign).then(|| TlsError::flawed(&own.path, &flaw))
     }
 
-    /// Returns the certificates in the file of authorities that admit no certificate that they have signed.
+    /// Returns an error for each certificate in the CA file that cannot act as an issuer.
     pub fn flaws_of_authorities(&self) -> Vec<TlsError> {
         let Some((authorities, path)) = self.current().authorities().zip(self.options.authority.as_ref())
         else {

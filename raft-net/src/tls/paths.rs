@@ -1,11 +1,11 @@
-//! Has a library validate a path whose signatures lead to a trusted authority: its name constraints and its policies.
+//! Validates the name constraints and policies of a certification path whose signatures `search` has verified.
 //! `[RFC 5280 §6]`
 //!
-//! webpki decides, unless the path has a form that public web sites never have. certval then decides. ADR 0032
-//! has the reasons.
+//! webpki validates most paths. certval handles the forms that webpki does not support because public web sites never use
+//! them (ADR 0032).
 //!
-//! Invariant (no stranger reaches certval): certval gets only a [`SignedPath`]. It checks no signature itself, because it
-//! reads the copies that `ids` makes.
+//! Invariant (no stranger reaches certval): certval only sees a [`SignedPath`], which chains to a trusted CA. certval
+//! cannot check the signatures itself, because it reads the modified copies that `ids` makes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -30,7 +30,7 @@ use super::{hosts, signatures};
 
 static UNUSUAL_PATHS: AtomicU64 = AtomicU64::new(0);
 
-/// How many paths of certificates this process has given to certval, the library for the forms that webpki refuses.
+/// The number of certification paths that this process passed to certval, the fallback for forms that webpki rejects.
 pub fn unusual_paths() -> u64 {
     UNUSUAL_PATHS.load(Ordering::Relaxed)
 }
@@ -47,7 +47,7 @@ impl<'a> SignedPath<'a> {
                 Error::CaUsedAsEndEntity
                 | Error::UnsupportedCertVersion
                 | Error::UnsupportedCriticalExtension
-                // A wildcard such as `*.etcd` below an authority with name constraints.
+                // A wildcard such as `*.etcd` below a CA with name constraints.
                 | Error::MalformedDnsIdentifier,
             ) => self.with_certval(now),
             Err(Error::NameConstraintViolation) => Err(Reason::NameConstraint),
@@ -56,7 +56,7 @@ impl<'a> SignedPath<'a> {
         validated.map_err(|reason| self.own.flaw(reason))
     }
 
-    /// The intermediate certificates from the bottom, and then the authority.
+    /// The intermediates from the leaf upwards, then the trusted CA.
     pub(super) fn issuers(&self) -> impl Iterator<Item = &'a Certificate> {
         self.intermediates.iter().copied().chain([self.authority])
     }
@@ -84,7 +84,7 @@ impl<'a> SignedPath<'a> {
             return Err(Reason::NameConstraint);
         }
         UNUSUAL_PATHS.fetch_add(1, Ordering::Relaxed);
-        // certval logs each failure, and a caller can repeat one at any rate.
+        // certval logs every failure, which would let a client flood the log.
         with_default(&Dispatch::none(), || self.run_certval(now)).map_err(|error| match error {
             certval::Error::PathValidation(PathValidationStatus::NameConstraintsViolation) => {
                 Reason::NameConstraint
@@ -94,7 +94,7 @@ impl<'a> SignedPath<'a> {
     }
 
     /// Runs the steps of `validate_path_rfc5280`, apart from those for signatures and key usages. `Authorities` checks
-    /// the usages. certval would require `keyUsage` in each intermediate authority, and openssl leaves it out by default.
+    /// the usages. certval would require `keyUsage` in each intermediate CA, and openssl leaves it out by default.
     fn run_certval(&self, now: UnixTime) -> certval::Result<()> {
         let environment = PkiEnvironment::new();
         let mut settings = CertificationPathSettings::new();
@@ -142,8 +142,8 @@ impl<'a> SignedPath<'a> {
     }
 }
 
-/// certval finds no name below an empty name or one with an outer dot, and does not see that a wildcard of `own` stands
-/// for an excluded host. It excludes no subdomains of mail addresses and URIs.
+/// certval misses three kinds of exclusion: names under an empty name or one with a leading or trailing dot, hosts
+/// covered by a wildcard in `own`, and subdomains in email addresses and URIs.
 fn may_miss_exclusion(excluded: &GeneralName, own: &Certificate) -> bool {
     match excluded {
         GeneralName::DnsName(name) => {
@@ -154,7 +154,7 @@ fn may_miss_exclusion(excluded: &GeneralName, own: &Certificate) -> bool {
     }
 }
 
-/// `Authorities` checks the purposes of the whole path, because webpki leaves out the trusted authority.
+/// Disables webpki's extended key usage check, which skips the trusted CA. `Authorities` checks the whole path instead.
 struct AnyPurpose;
 
 impl ExtendedKeyUsageValidator for AnyPurpose {

@@ -1,7 +1,7 @@
-//! Reads PEM files as editors save them, and as `cat` joins them.
+//! Normalises PEM files that were saved by an editor or concatenated with `cat`.
 //!
-//! The parser of rustls skips each line that it does not recognise, and so can lose a certificate of a bundle.
-//! This module gives the parser a clean text, and refuses a file with a damaged section.
+//! The rustls parser skips lines that it does not recognise, and so can silently drop a certificate from a bundle. This
+//! module cleans up the text first, and rejects a file with a malformed section.
 
 use std::path::Path;
 use std::{fs, io};
@@ -16,7 +16,7 @@ const OTHER_FORMS: [&str; 3] = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS
 /// Returns the sections of a PEM file, each with its markers on lines of their own.
 ///
 /// # Errors
-/// The file cannot be read, or a section is damaged or has another form. The error never quotes the file,
+/// The file cannot be read, or a section is corrupt or has another form. The error never quotes the file,
 /// which may contain a private key.
 pub fn read_pem(path: &Path) -> io::Result<String> {
     sections(&fs::read(path)?).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
@@ -36,7 +36,7 @@ pub(super) fn sections(file: &[u8]) -> Result<String, String> {
     let (mut clean, mut open) = (String::new(), None);
     for (line, number) in text.lines().zip(1..) {
         let damaged = |what| format!("line {number}: a section {what}: copy the whole section again");
-        // Between the sections, a marker after other text is part of a comment. If only a BEGIN line is damaged
+        // Between the sections, a marker after other text is part of a comment. If only a BEGIN line is corrupt
         // in this way, its END line is refused.
         let starts_with_marker = |part: &str| part.trim_start().starts_with(DASHES);
         let parts = line.split('\r').skip_while(|part| open.is_none() && !starts_with_marker(part));

@@ -1,5 +1,5 @@
-//! Finds all names of an IP address. The resolver of the system returns only one, but a pod behind several services has
-//! several. All functions block.
+//! Reverse DNS lookups that return all names of an IP address. The system resolver returns only one, but a Kubernetes pod
+//! has a name for each of its services. All functions block.
 
 use std::fs;
 use std::hash::{BuildHasher, RandomState};

@@ -1,4 +1,4 @@
-//! Finds files that work, and admit more callers than the operator may expect.
+//! Warns about TLS files that are valid, but grant more access than the operator may expect.
 
 use std::time::SystemTime;
 
@@ -6,8 +6,8 @@ use super::Tls;
 use super::loaded::LocalCert;
 
 impl Tls {
-    /// Describes an outdated revocation list, and each local certificate whose key can sign others. Each text names the
-    /// file and the remedy.
+    /// Returns warnings for an outdated CRL and for local certificates that can act as CAs. Each names the file and the
+    /// fix.
     #[doc(hidden)]
     pub fn risks(&self) -> Vec<String> {
         let current = self.current();
@@ -18,8 +18,8 @@ impl Tls {
             && SystemTime::from(due) < SystemTime::now()
         {
             risks.push(format!(
-                "{}: the revocation list is outdated since {due}, so certificates that were revoked later get in: \
-                 replace the file with the newest list. The node needs no restart",
+                "{}: the CRL is outdated (an update was due at {due}), so recently revoked certificates are still accepted: \
+                 replace the file with the latest CRL. No restart is needed",
                 path.display()
             ));
         }
@@ -27,7 +27,7 @@ impl Tls {
     }
 }
 
-/// A self-signed certificate is an authority only where an operator has listed it as one.
+/// A self-signed certificate acts as a CA only where an operator has put it in a CA file.
 fn signs_others(own: &LocalCert) -> Option<String> {
     let first = own.chain().ok()?.first()?;
     let is_issuer = first.is_authority() && first.has_key_usage_of_issuer() && !first.names_as_issuer(first);

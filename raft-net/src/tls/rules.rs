@@ -1,4 +1,5 @@
-//! Checks the certificate of the other end after the handshake has verified its chain. These checks precede all data.
+//! Authorises the other end's certificate: checks the CRL, the allowed names, and whether it is a node certificate. These
+//! checks run after the handshake has verified the chain, and before any application data.
 
 use std::io;
 
@@ -31,21 +32,21 @@ pub(super) fn require_allowed(tls: &Tls, chain: &[Certificate]) -> io::Result<()
     Ok(())
 }
 
-/// Refuses a caller whose certificate cannot be that of a node.
+/// Rejects a client certificate that cannot belong to a node.
 pub(super) fn require_node(tls: &Tls, certificate: Option<&Certificate>) -> io::Result<()> {
     let options = &tls.options;
-    // Other nodes call with the same kind of certificate as this one, unless the options name their certificates.
+    // Unless the options list allowed names, peers must present the same kind of certificate as this node.
     let may_be_client_only = tls.dials_as_client()
         || !options.allowed_common_names.is_empty()
         || !options.allowed_hosts.is_empty();
     let expected = match (certificate, options.servers) {
-        (None, _) => "a certificate of the authority".to_owned(),
+        (None, _) => "a certificate signed by the CA".to_owned(),
         (Some(certificate), Servers::Node) if is_valid_for(certificate, NODE_NAME) => return Ok(()),
         (Some(_), Servers::Node) => format!("the DNS name {NODE_NAME}"),
         (Some(certificate), _) if may_be_client_only || certificate.is_for_servers() => return Ok(()),
         (Some(_), _) => "a host, and the extended key usage serverAuth".to_owned(),
     };
-    Err(refused(format!("the caller's certificate is not that of a node (expected {expected})")))
+    Err(refused(format!("the peer's certificate is not a node certificate (expected {expected})")))
 }
 
 pub(super) fn refused(reason: String) -> io::Error {

@@ -1,7 +1,7 @@
-//! Finds the paths whose signatures lead from a trusted authority to the certificate of the other end.
+//! Builds certification paths: chains of valid signatures from a trusted CA to the other end's (leaf) certificate.
 //!
-//! The search starts at the authorities. So it uses only keys that an authority stands behind, and a stranger cannot
-//! choose a key that is slow to check.
+//! The search runs from the CAs downwards, so it only verifies with keys that a CA has certified. An attacker therefore
+//! cannot supply a key that is slow to verify with.
 
 use std::cmp::Reverse;
 use std::ptr;
@@ -9,31 +9,31 @@ use std::ptr;
 use super::signatures;
 use super::x509::Certificate;
 
-/// The most intermediate certificates of a path. webpki has the same limit.
+/// The maximum number of intermediates in a path, as in webpki.
 const MAX_INTERMEDIATES: usize = 6;
 
-/// The most signatures that one search checks. Go and webpki have the same limit.
+/// The maximum number of signature checks per search, as in Go and webpki.
 const MAX_CHECKS: usize = 100;
 
-/// Certificates of which each has signed the previous one.
+/// A path from a leaf certificate to a trusted CA, with all signatures verified.
 pub(super) struct SignedPath<'a> {
     pub(super) own: &'a Certificate,
     pub(super) intermediates: Vec<&'a Certificate>,
     pub(super) authority: &'a Certificate,
 }
 
-/// Yields each path. Certificates that end later come first, so a renewed one usually ends the search.
+/// Yields each path. Tries later expiry times first, so a renewed certificate usually ends the search.
 pub(super) struct Search<'a> {
     own: &'a Certificate,
     /// The sent certificates that can be on a path.
     candidates: Vec<&'a Certificate>,
-    /// The beginnings of paths, each from an authority downwards. Only the last signature of each is unchecked.
+    /// Partial paths, each from a CA downwards. Only the last signature of each is still unverified.
     pending: Vec<Vec<&'a Certificate>>,
     checks: usize,
 }
 
 impl<'a> Search<'a> {
-    /// `chain` has the certificate of the other end, followed by the others that it has sent, in any order.
+    /// `chain` is the leaf certificate, followed by the other received certificates in any order.
     pub(super) fn new(chain: &'a [Certificate], authorities: &'a [Certificate]) -> Self {
         let mut search =
             Self { own: &chain[0], candidates: candidates(chain), pending: Vec::new(), checks: 0 };
@@ -43,12 +43,12 @@ impl<'a> Search<'a> {
         search
     }
 
-    /// Whether the search has reached its limit before it has seen all paths.
+    /// Whether the search hit its limit before trying all paths.
     pub(super) fn is_cut_short(&self) -> bool {
         self.checks == MAX_CHECKS && !self.pending.is_empty()
     }
 
-    /// The issuers that the sent certificates name, from the bottom, without any check. They explain why no path exists.
+    /// Follows issuer names upwards from the leaf without verifying anything, to explain why no path exists.
     pub(super) fn named_issuers(&self) -> Vec<&'a Certificate> {
         let mut unused = self.candidates.clone();
         let mut issuers = Vec::new();
@@ -98,7 +98,7 @@ impl<'a> Iterator for Search<'a> {
     }
 }
 
-/// The sent certificates to which the names of issuers lead. The rest of a large bundle costs no check.
+/// The received certificates that are reachable by issuer name. The rest of a large bundle costs no signature checks.
 fn candidates(chain: &[Certificate]) -> Vec<&Certificate> {
     let mut unused: Vec<_> = chain[1..].iter().collect();
     let mut level = vec![&chain[0]];

@@ -1,4 +1,4 @@
-//! The algorithms of signatures. ring has most of them. RustCrypto adds ECDSA with SHA-512, and the curve P-521.
+//! The supported signature algorithms. ring provides most, and RustCrypto adds ECDSA with SHA-512 and the P-521 curve.
 
 use std::sync::{Arc, LazyLock};
 
@@ -64,7 +64,7 @@ pub(super) fn has_signed(issuer: &Certificate, certificate: &Certificate) -> boo
         .is_ok_and(|id| is_valid(&issuer.public_key, &id, message, signature))
 }
 
-/// Fails if no algorithm verifies the signatures of this certificate's key.
+/// Fails if the certificate's public key is unsupported.
 pub(super) fn check_key(certificate: &Certificate) -> Result<(), Flaw> {
     let id = id_of(&certificate.fields.subject_public_key_info().algorithm).unwrap_or_default();
     let is_known = ALGORITHMS.all.iter().any(|known| known.public_key_alg_id().as_ref() == id);
@@ -78,8 +78,8 @@ fn unsupported_key(certificate: &Certificate) -> Flaw {
     let algorithm = &certificate.fields.subject_public_key_info().algorithm;
     let curve = algorithm.parameters.as_ref().and_then(|parameters| parameters.decode_as().ok());
     certificate.flaw(Reason::Key(match rsa_bits(certificate) {
-        Some(bits) => format!("a key of the kind {} with {bits} bits", name(certificate, algorithm.oid)),
-        None => format!("a key of the kind {}", name(certificate, curve.unwrap_or(algorithm.oid))),
+        Some(bits) => format!("a key of type {} with {bits} bits", name(certificate, algorithm.oid)),
+        None => format!("a key of type {}", name(certificate, curve.unwrap_or(algorithm.oid))),
     }))
 }
 
@@ -90,7 +90,7 @@ fn rsa_bits(certificate: &Certificate) -> Option<usize> {
     Some(modulus.as_bytes().len() * 8)
 }
 
-/// Fails if no algorithm verifies the signature under this certificate.
+/// Fails if the certificate's signature algorithm is unsupported.
 pub(super) fn check_algorithm(certificate: &Certificate) -> Result<(), Flaw> {
     let algorithm = certificate.fields.signature();
     let id = id_of(algorithm).unwrap_or_default();
@@ -158,7 +158,7 @@ impl SignatureVerificationAlgorithm for Ecdsa {
     }
 }
 
-/// Returns `None` if no library signs with such a key.
+/// Returns `None` if the key type is unsupported.
 pub(super) fn signing_key(der: PrivateKeyDer<'static>) -> Option<Arc<dyn SigningKey>> {
     let p521 = match &der {
         PrivateKeyDer::Sec1(key) => p521::SecretKey::from_sec1_der(key.secret_sec1_der()).ok(),

@@ -1,4 +1,5 @@
-//! Verifies the other end during one handshake, and keeps the reason for a refusal. rustls reports only its kind.
+//! The rustls certificate verifier for one handshake. It keeps the detailed reason for a rejection, because rustls
+//! reports only the error kind.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -17,7 +18,7 @@ use super::{TlsOptions, hosts};
 
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// Without authorities, a server can have any certificate, and a caller is not asked for one.
+    /// With `None`, any server certificate is accepted, and no client certificate is requested.
     authorities: Option<Arc<Authorities>>,
     accepts_simple_certificates: bool,
     requires_certificate: bool,
@@ -37,28 +38,28 @@ impl Verifier {
         Self { requires_certificate, ..self }
     }
 
-    /// Empty if the other end has shown no certificate.
+    /// Empty if the other end presented no certificate.
     pub(super) fn subject(&self) -> &str {
         self.subject.get().map_or("", String::as_str)
     }
 
-    /// Replaces the error of a failed handshake by the flaw that has caused it, or adds a hint.
+    /// Replaces a handshake error with the certificate problem that caused it, or adds a hint.
     pub(super) fn explain(&self, error: io::Error) -> io::Error {
         if let Some(flaw) = self.flaw.get() {
             return flaw.clone().into();
         }
         let text = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(tls @ Error::InvalidMessage(_)) => {
-                format!("{tls}: the other end does not use TLS; use it on both or on none")
+                format!("{tls}: the other end does not use TLS; enable TLS on both ends or on neither")
             }
             Some(tls @ (Error::AlertReceived(_) | Error::NoCertificatesPresented)) => {
-                format!("{tls}: each end needs a certificate of the same authority")
+                format!("{tls}: each end needs a certificate from the same CA")
             }
             Some(tls @ Error::InvalidCertificate(_)) => {
-                format!("{tls}: the other end needs the key of its certificate")
+                format!("{tls}: the other end must use the private key that matches its certificate")
             }
             None if error.kind() == io::ErrorKind::UnexpectedEof => {
-                "the other end has ended the TLS handshake; it may not use TLS".to_owned()
+                "the other end aborted the TLS handshake; it may not use TLS".to_owned()
             }
             _ => return error,
         };
@@ -141,7 +142,7 @@ impl ClientCertVerifier for Verifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // A listener takes each certificate that passes as the identity of its caller.
+        // A listener treats any certificate accepted here as the client's identity.
         if self.authorities.is_none() {
             return Err(CertificateError::UnknownIssuer.into());
         }

@@ -1,4 +1,4 @@
-//! A value that follows the contents of its files.
+//! A value, such as a certificate or CRL, that is reloaded when its files change.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use super::loaded::File;
 
 #[derive(Debug)]
 pub(super) struct Watched<T> {
-    /// The result of the last contents that were valid.
+    /// The last value that loaded successfully.
     pub(super) value: Arc<T>,
-    /// The last contents, valid or not. Neither the size nor the times of a file show each change.
+    /// The last contents read, valid or not. Comparing sizes and timestamps would miss some changes.
     files: Vec<File>,
     /// A failed load is repeated, because its result can depend on other files and on the time.
     has_failed: bool,
@@ -44,7 +44,7 @@ impl<T> Watched<T> {
         self.has_failed = loaded.is_err();
         match loaded {
             Ok(value) => {
-                tracing::info!(file = ?files[0].path, "the {what} have changed; new connections use the new ones");
+                tracing::info!(file = ?files[0].path, "reloaded the {what} for new connections");
                 self.value = value.into();
             }
             Err(error) if has_changed => tracing::error!("{error}; connections use the earlier {what}"),

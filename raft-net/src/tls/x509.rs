@@ -1,4 +1,4 @@
-//! Answers questions about one certificate or revocation list. Verifies no signature.
+//! Parses X.509 certificates and CRLs, and gives access to their fields. Does not verify signatures.
 
 use std::net::IpAddr;
 use std::time::SystemTime;
@@ -20,7 +20,7 @@ use x509_cert::spki::AlgorithmIdentifierOwned;
 use super::flaw::{Flaw, Reason};
 use super::ids::Decodable;
 
-/// The most characters of a name that a message quotes. The other end chooses the name.
+/// Messages truncate names to this length, because the other end controls them.
 const QUOTED_CHARACTERS: usize = 200;
 
 /// The end of a connection that uses a certificate.
@@ -42,12 +42,12 @@ pub(super) struct Certificate {
     key_usage: Option<KeyUsage>,
     /// The extended key usages.
     purposes: Vec<Any>,
-    /// The alternative names, without those that cannot be decoded, which identify no caller.
+    /// The subject alternative names. Undecodable names are omitted, because they cannot identify a client.
     names: Vec<GeneralName>,
     pub(super) has_undecodable_name: bool,
 }
 
-/// The basic constraints. The type of x509-cert has no path length above 255, but some tools write 2^31 - 1.
+/// The basic constraints. x509-cert's own type limits the path length to 255, but some tools write 2^31 - 1.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Constraints {
     is_authority: bool,
@@ -117,7 +117,7 @@ impl Certificate {
         parts.flat_map(str::chars).take(QUOTED_CHARACTERS).collect()
     }
 
-    /// An id of `fields`, as the issuer has written it.
+    /// Formats an OID from `fields` as it appears in the original certificate.
     pub(super) fn quoted_id(&self, id: ObjectIdentifier) -> String {
         self.decodable.original(&id.to_string()).chars().take(QUOTED_CHARACTERS).collect()
     }
@@ -260,15 +260,15 @@ fn items(fields: &TbsCertificateInner<Raw>, id: ObjectIdentifier) -> der::Result
     found.map_or(Ok(Vec::new()), |extension| Vec::from_der(extension.extn_value.as_bytes()))
 }
 
-/// The parts of a revocation list that a port uses. `[RFC 5280 §5.1]`
+/// The CRL fields that this crate uses. `[RFC 5280 §5.1]`
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct RevocationList<'a> {
     pub(super) serials: Vec<&'a [u8]>,
-    /// The time by which the issuer has promised a newer list.
+    /// When the issuer's next CRL is due.
     pub(super) next_update: Option<DateTime>,
 }
 
-/// Returns `None` if any entry is invalid. The type of x509-cert lacks the lists of version 1, which `openssl ca` writes.
+/// Returns `None` if any entry is invalid. x509-cert cannot parse the version 1 CRLs that `openssl ca` writes.
 pub(super) fn revocation_list(der: &[u8]) -> Option<RevocationList<'_>> {
     let fields = elements(elements(&AnyRef::from_der(der).ok()?)?.first()?)?;
     // The entries follow the times of the list. A certificate has no time at this level.

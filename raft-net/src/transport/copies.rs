@@ -1,6 +1,7 @@
-//! Finds out whether a process is a copy of a member, before a connection to it or from it carries anything.
+//! The network side of clone detection. A *copy* is a process that runs on a clone of a member's data directory.
 //!
-//! The check greets the place of the member. `places` has the rules.
+//! Before a connection with a new process carries any traffic, this node probes the member's last known address to see
+//! whether the original still runs there. `places` defines the terms and makes the decision.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +17,10 @@ use crate::transport::handshake::{Hello, Lane, Refusal, Refused};
 use crate::transport::places::{Claim, Holder, Probe, RefusedCopy};
 use crate::transport::shared::{Shared, State};
 
-/// A member that needs longer to answer at its place counts as gone. A member that has moved waits for that.
+/// A member that does not answer a probe within this time counts as gone. This can delay a member that has moved.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The process that has answered a connection of this node.
+/// The process that accepted an outgoing connection.
 pub(super) struct Responder {
     pub(super) hello: Hello,
     process: Option<Process>,
@@ -41,7 +42,7 @@ impl Shared {
         else {
             return Ok(());
         };
-        // On the lanes of Raft, the address in the caller's settings comes second if it is not the recorded one.
+        // On Raft lanes, `join` holds the caller's locally configured address if that differs from the recorded address.
         let second = body.join.first().filter(|_| body.lane != Lane::Greeting);
         let address = second.unwrap_or(&body.peer_address).clone();
         self.check(Claim { member: opening.node.id, incarnation, descent, address }).await
@@ -76,7 +77,7 @@ impl Shared {
         }
     }
 
-    /// Ends the fence of this node if the peer has caused it.
+    /// Lifts this node's fence if `peer` imposed it.
     pub(super) fn note_admission(self: &Arc<Self>, peer: NodeId) {
         let mut state = self.state();
         if state.directory.register.unfence(peer) {
@@ -119,7 +120,7 @@ impl Shared {
         verdict
     }
 
-    /// Returns `None` unless this member of this cluster answers, and is not fenced.
+    /// Returns `None` unless the expected member of this cluster responds and is not fenced.
     async fn greet_member(&self, member: NodeId, Probe { address, resolved }: &Probe) -> Option<Responder> {
         let hello = self.hello(Lane::Greeting, None);
         let connector = self.connector_for(member);
@@ -141,7 +142,7 @@ impl Shared {
             .then_some(responder)
     }
 
-    /// Lets a member check this fenced node, on a connection that carries nothing.
+    /// Connects to a member only so that the member can check this fenced node.
     async fn present_to(self: Arc<Self>, member: NodeId, address: String) {
         let hello = self.hello(Lane::Greeting, Some(member));
         let connector = self.connector_for(member);
@@ -163,11 +164,11 @@ impl State {
         if self.directory.register.talks_to(call.hello.opening.node.id) {
             return Ok(());
         }
-        // An older program decodes no other refusal that fits.
+        // This is the closest refusal that older releases can decode.
         Err(self.own_refusal(call).unwrap_or(Refusal::WrongReceiver { meant: call.hello.body.receiver }))
     }
 
-    /// What a fenced node tells a caller of this release about itself.
+    /// The refusal with which a fenced node identifies itself as a copy, if the caller can decode it.
     pub(super) fn own_refusal(&self, call: &Call) -> Option<Refusal> {
         let original = self.directory.register.own_original().filter(|_| call.process.is_some())?;
         let address = self.directory.local().peer_address.clone();
@@ -189,8 +190,8 @@ impl State {
     }
 }
 
-/// Presents a fenced node to the members that have not caught it yet, until the future is dropped. They then refuse
-/// and report it too, and each of them can end the fence.
+/// While this node is fenced, contacts the members that have not detected it yet. They then refuse and report it too, and
+/// any of them can lift the fence. Runs until dropped.
 pub(super) async fn present_while_fenced(shared: Arc<Shared>) {
     loop {
         sleep(shared.options.backoff.longest).await;
@@ -202,8 +203,8 @@ pub(super) async fn present_while_fenced(shared: Arc<Shared>) {
     }
 }
 
-/// Greets the recorded addresses from which members have moved, until the future is dropped. If all members have
-/// moved, an old machine reaches none of them, so no call reveals it before it could take the place again.
+/// Probes the recorded addresses that members have moved away from, until dropped. If all members have moved, a restarted
+/// old machine cannot reach them, so it would otherwise stay undetected until it could displace the member.
 pub(super) async fn watch_vacated_addresses(shared: Arc<Shared>) {
     loop {
         sleep(shared.options.backoff.longest).await;

@@ -1,4 +1,4 @@
-//! Greetings and streams to an address, at which any node may answer.
+//! Connects to whichever node listens at an address, to exchange identities (a *greeting*) or open an application stream.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::transport::handshake::exchange::{Dialed, Purpose, Timeouts};
 use crate::transport::handshake::{Lane, Local};
 use crate::transport::peer_stream::PeerStream;
 
-/// Opens greetings and streams as the transport opens its own connections: it tries each address of a host name, and
-/// a slow lookup does not shorten the time of the later steps.
+/// Opens greetings and streams with a timeout per step, like the transport itself. It tries every IP address of a host
+/// name, and a slow DNS lookup does not use up the time for later steps.
 #[derive(Clone, Copy)]
 #[non_exhaustive]
 pub struct Dialer<'a> {
@@ -24,7 +24,7 @@ pub struct Dialer<'a> {
 }
 
 impl<'a> Dialer<'a> {
-    /// `step` limits the time to connect to one address, and again that of the handshake. A lookup can take 30 s.
+    /// `step` is the timeout for each connection attempt, and separately for the handshake. A DNS lookup gets 30 s.
     #[must_use]
     pub const fn new(connector: &'a dyn Connector, local: &'a Local, step: Duration) -> Self {
         Self { connector, local, step }
@@ -78,7 +78,7 @@ pub async fn greet(
 }
 
 /// Opens a stream to the node with the peer address `address`. That node receives it through
-/// [`ExtraOptions::streams`](crate::ExtraOptions::streams). Returns `None` if its program is too old for streams.
+/// [`ExtraOptions::streams`](crate::ExtraOptions::streams). Returns `None` if its version is too old for streams.
 /// [`Peers::open_stream`](crate::Peers::open_stream) reaches a member by its id instead.
 ///
 /// # Errors

@@ -1,7 +1,7 @@
-//! Opens a connection to a peer that can have several addresses, each with several results of its lookup.
+//! Connects to a peer that may have several addresses, each resolving to several IP addresses.
 //!
-//! Each step has its own time limit: the lookup, the connection, and the handshake. An address whose lookup or
-//! connection hangs delays the next one only by [`HEAD_START`]. `[RFC 8305 §5]`
+//! The DNS lookup, the connection and the handshake have separate timeouts. As in Happy Eyeballs, an address that hangs
+//! delays the next attempt only by [`HEAD_START`]. `[RFC 8305 §5]`
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -18,13 +18,13 @@ use crate::transport::framed_stream::FramedStream;
 use crate::transport::handshake::exchange::{Dialed, Process, Purpose, Timeouts, introduce};
 use crate::transport::handshake::{HELLO_LIMITS, Hello, Lane};
 
-/// The time limit of a lookup. The usual resolver waits 5 s for each of three name servers, twice.
+/// The DNS timeout. A typical resolver tries three name servers twice, for 5 s each.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time after which the next address is tried beside one that has not answered.
+/// How long an attempt runs before the next address is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// The pause before an address is tried again, while another one has not answered yet.
+/// The delay before retrying a failed address while another attempt is still pending.
 const REPEAT_PAUSE: Duration = Duration::from_millis(500);
 
 /// One attempt to reach a peer.
@@ -48,7 +48,7 @@ impl<'a> Attempt<'a> {
         Self { connector, hello, purpose, process: None, timeouts, handshake: Mutex::new(()) }
     }
 
-    /// Makes the hello state the process that calls.
+    /// Includes this process's identity in the hello.
     pub(crate) fn by(self, process: Process) -> Self {
         Self { process: Some(process), ..self }
     }
@@ -81,7 +81,7 @@ impl<'a> Attempt<'a> {
             Lane::Greeting => None,
             _ => Some(self.handshake.lock().await),
         };
-        // The peer closes a connection that has waited too long behind a silent address.
+        // The peer may have closed this connection while it waited for a hung handshake at another address.
         if connected_at.elapsed() > HEAD_START {
             stream = connect().await?;
         }
@@ -111,9 +111,8 @@ fn no_address(address: &str) -> ConnectionError {
     ConnectionError::Connect { address: address.to_owned(), source }
 }
 
-/// Starts `count` attempts in their order, and returns the first success, or `None` if there is no attempt. A failed
-/// attempt is repeated until each has failed. The error is that of the first attempt that has reached a program, or
-/// else that of the first attempt.
+/// Starts `count` attempts in order and returns the first success, or `None` if `count` is 0. Retries failed attempts
+/// until all have failed. Then returns the error of the first attempt that connected, or else of the first attempt.
 async fn first_success<T, F: Future<Output = Result<T, ConnectionError>>>(
     count: usize,
     attempt: impl Fn(usize) -> F,

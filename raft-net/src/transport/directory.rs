@@ -1,9 +1,9 @@
-//! Stores what this node knows about itself, its cluster and the members, and where to try each peer.
+//! The transport's address book: this node's identity and cluster, the members, and the addresses of each peer.
 //!
-//! Invariant (ids decide): an address only says where to try. Each connection checks the node id and the cluster id
-//! of the other end, so a wrong address costs only time, and `places` tells a member from a copy of it.
-//! That is why the directory keeps all addresses of a peer:
-//! the one at which it has last answered, those in the configuration, and those that it has announced as a *caller*.
+//! Invariant (ids decide): addresses are only hints. Every connection verifies the other end's node id and cluster id,
+//! and `places` detects cloned members, so a wrong address only costs time. The directory therefore keeps all of a peer's
+//! addresses: where it last responded, those in the configuration, and those it announced as a *caller* (when connecting
+//! to this node).
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -30,7 +30,7 @@ pub(crate) struct Directory {
     /// What each currently connected peer has announced. With these addresses, a node can answer a leader that its
     /// configuration lacks, or lists at an old address.
     callers: BTreeMap<NodeId, Caller>,
-    /// The addresses that the configuration has for each member, beside the recorded one.
+    /// Each member's additional addresses from the configuration.
     further: BTreeMap<NodeId, Vec<String>>,
     /// The address at which each peer has last answered.
     reached: BTreeMap<NodeId, String>,
@@ -42,7 +42,7 @@ pub(crate) struct Directory {
 struct Caller {
     cluster_id: ClusterId,
     addresses: Vec<String>,
-    /// Whether the addresses count beside one that the configuration has.
+    /// Whether to use the announced addresses even if the configuration has an address for the peer.
     is_trusted: bool,
 }
 
@@ -120,7 +120,7 @@ impl Directory {
         addresses
     }
 
-    /// The addresses of other nodes in the operator's list. An application can also list texts with spaces.
+    /// The other nodes' addresses in the join list. Entries with spaces are application data, not addresses.
     pub(crate) fn listed_addresses(&self) -> Vec<String> {
         let is_other = |item: &&String| **item != self.local.peer_address && !item.contains(' ');
         self.local.join.iter().filter(is_other).cloned().collect()
@@ -158,9 +158,9 @@ impl Directory {
             return None;
         }
         let cluster_id = body.cluster_id?;
-        // An older program sends the operator's whole list, which has the addresses of other nodes.
+        // Older releases send their whole join list, which includes other nodes' addresses.
         let further = if let [only] = &body.join[..] { Some(only) } else { None };
-        // An unset address of another machine is the same loopback address as that of this node.
+        // A remote node with no configured address announces the same default loopback address as this node.
         let further = further.filter(|address| **address != self.local.peer_address);
         let addresses = [&body.peer_address].into_iter().chain(further).cloned().collect();
         if is_trusted || self.callers.get(&opening.node.id).is_none_or(|known| !known.is_trusted) {

@@ -21,11 +21,11 @@ pub enum ConnectionError {
         /// The operating system's error.
         source: io::Error,
     },
-    /// The handshake took longer than the time limit.
-    #[error("no handshake within {0:?}: the peer hangs, is unreachable, or speaks another protocol")]
+    /// The handshake took longer than the timeout.
+    #[error("no handshake within {0:?}: the peer is hung, is unreachable, or speaks another protocol")]
     HandshakeTimeout(Duration),
     /// The connection made no progress for too long while data was expected or waiting to be sent.
-    #[error("no progress for {0:?}: the peer hangs or has become unreachable")]
+    #[error("no progress for {0:?}: the peer is hung or unreachable")]
     Stalled(Duration),
     /// The peer closed the connection between two frames.
     #[error("the peer closed the connection")]
@@ -43,7 +43,7 @@ pub enum ConnectionError {
         allowed: usize,
     },
     /// The local node has stopped and closed the channel for transport events.
-    #[error("closed by this node: it has stopped")]
+    #[error("connection closed because this node stopped")]
     NodeStopped,
     /// The peer sent something that is not allowed at this point.
     #[error("the peer sent an unexpected {found} (expected {expected})")]

@@ -114,7 +114,7 @@ impl FramedStream {
         }
     }
 
-    /// Waits for the next frame without a time limit. Cancel-safe.
+    /// Waits for the next frame without a timeout. Cancel-safe.
     pub(crate) async fn next_frame(&mut self) -> Result<Frame, ConnectionError> {
         self.read_frame(None).await
     }

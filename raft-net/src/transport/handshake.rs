@@ -7,9 +7,9 @@
 //! ```
 //! The layout of the opening is the same in every protocol version. Its numbers are little-endian. So if two
 //! nodes have no common version, the error can still name both nodes. The layout of the body depends on the
-//! protocol version. A greeting with the byte 1 after its body asks for a stream of the application.
+//! protocol version. A greeting with the byte 1 after its body asks for an application stream.
 //! A transport always sends that byte, as 0 or 1, and then a random number that identifies its process. That number
-//! also follows the body of its welcome. Older programs ignore it. The last byte of a hello or a welcome states the
+//! also follows the body of its welcome. Older releases ignore it. The last byte of a hello or a welcome states the
 //! [minor version](crate::PeerStream::minor_version). [`Hello::encode`] and [`Answer::encode`] omit it, which means 0.
 //!
 //! The *caller*, which opened the connection, sends a [`Hello`]. The receiver replies with an [`Answer`],
@@ -37,7 +37,7 @@ use crate::transport::codec::CodecError;
 /// [`open_stream`](crate::open_stream). Version 3 adds the notes of members to configurations.
 pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 3 };
 
-/// The first version of the peer protocol with streams of the application.
+/// The first version of the peer protocol with application streams.
 pub(crate) const HAS_STREAMS: u16 = 2;
 
 /// The id of the only Raft group. The handshake already contains a group id, so that a later version can
@@ -150,7 +150,7 @@ pub struct HelloBody {
     pub client_address: String,
     /// The peer addresses at which the sender looks for its cluster, as set by the operator. If the list
     /// includes the sender's own address, the list names the initial members of a new cluster. Otherwise, the
-    /// list names members of the cluster that the sender should join. On the lanes of Raft, the list is empty, or has
+    /// list names members of the cluster that the sender should join. On Raft lanes, the list is empty, or has
     /// a second address of the sender instead.
     pub join: Vec<String>,
 }

@@ -53,7 +53,7 @@ pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Li
             },
             Some(ended) = connections.join_next() => {
                 if let Err(error) = ended {
-                    tracing::error!(%error, "the task of a connection failed");
+                    tracing::error!(%error, "a connection task failed");
                 }
             }
         }
@@ -62,7 +62,7 @@ pub(crate) async fn accept_callers(shared: Arc<Shared>, mut listener: Box<dyn Li
 
 async fn serve(shared: Arc<Shared>, accepted: Accepted, mut handshake: PendingHandshake) {
     let (Accepted { stream, remote, access }, own) = (accepted, shared.opening());
-    // The first read completes the handshake of TLS, so the certificate is known only after the hello.
+    // The first read completes the TLS handshake, so the certificate is known only after the hello.
     let answering =
         answer(stream, own, shared.options.timeouts(), |call| shared.admit(call, access.has_certificate()));
     let too_many = ConnectionError::TooManyHandshakes { allowed: shared.options.max_pending_handshakes };

@@ -114,8 +114,8 @@ pub(crate) struct KeepaliveMonitor {
     acknowledged: u64,
     /// For how long the peer has been waiting for bytes that this node has sent, counted in keepalives.
     stalled_for: Duration,
-    /// The silence that the next expiry of `timer` completes. It grows in steps instead of following the clock, so a
-    /// process that was suspended first reads what has arrived.
+    /// How long the peer will have been silent when `timer` next fires. Counting timer steps instead of clock time lets a
+    /// process that was suspended read pending keepalives before it times out.
     silent_for: Duration,
     timer: Pin<Box<Sleep>>,
 }

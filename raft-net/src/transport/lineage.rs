@@ -1,7 +1,9 @@
-//! Tells a member that has moved to the address of a caught copy from that copy, and from any other outdated image.
+//! Tracks a data directory's ancestry, so that a member can move to an address where its clone was detected, while the
+//! clone and other stale disk images stay refused (see `places`).
 //!
-//! A data directory counts its *runs*. It begins a new *line* of runs whenever it starts at another address. If it had
-//! shut down cleanly before, it *continues* that last run, and says so in each handshake.
+//! Each start of a node is a numbered *run*. Starting at a new address begins a new *line* of runs. If the previous run
+//! shut down cleanly, the new line *continues* that run, because it has all of that run's writes. The handshake carries
+//! this ancestry, and peers accept only a line that continues the last run they saw, or a later one.
 //!
 //! ```text
 //! line a   run 1 ── stop ── run 2 ──┬── stop ──► line c: continues a2, the last run that the others know
@@ -16,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::transport::handshake::exchange::Incarnation;
 
-// The order of the fields in this file is part of the handshake, and of the stored form.
+// Field order in this file is part of the wire format and the on-disk format.
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
@@ -24,17 +26,17 @@ pub(crate) struct Run {
     number: u64,
 }
 
-/// What a process states about its data directory.
+/// The ancestry of a data directory, as sent in the handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Descent {
     pub(super) run: Run,
-    /// The last run of the previous line, and whether the directory has all that this run has written.
+    /// The last run of the previous line. `continues_parent` says whether the directory has all of that run's writes.
     parent: Run,
     continues_parent: bool,
 }
 
-/// Where the data directory of a transport comes from, and the same for members that have copies. An application stores
-/// this value between restarts, see [`ExtraOptions::lineage`](crate::ExtraOptions::lineage).
+/// The ancestry of this node's data directory, and the last known run of each cloned member. Persist this value across
+/// restarts, see [`ExtraOptions::lineage`](crate::ExtraOptions::lineage).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Lineage {
@@ -65,13 +67,13 @@ impl Lineage {
         self.has_stopped = false;
     }
 
-    /// Records that an operator has put this directory in the place of the one from which it was copied.
+    /// Records that an operator replaced the original directory with this copy.
     pub(super) const fn succeed_parent(&mut self) {
         self.own.parent.number = u64::MAX;
         self.own.continues_parent = true;
     }
 
-    /// `None` forgets the member, which is also right for a process that states no run.
+    /// `None` forgets the member, for example because its process sent no ancestry.
     pub(super) fn record_original(&mut self, member: NodeId, run: Option<Run>) {
         match run {
             Some(run) => self.originals.insert(member, run),
@@ -83,7 +85,7 @@ impl Lineage {
         self.originals.retain(|member, _| is_member(*member));
     }
 
-    /// Whether a process has all that the member has written, as far as this node knows the member's runs.
+    /// Whether `descent` includes all writes of the member's last run known to this node.
     pub(super) fn continues_original(&self, member: NodeId, descent: Option<Descent>) -> bool {
         let Some((original, descent)) = self.originals.get(&member).zip(descent) else { return false };
         let Descent { parent, continues_parent, .. } = descent;

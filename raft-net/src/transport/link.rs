@@ -61,7 +61,7 @@ pub(crate) struct Link {
     _cancel_on_drop: CancelOnDrop,
 }
 
-/// What a link and its task tell each other.
+/// State shared between a link and its task.
 #[derive(Default)]
 struct Signals {
     /// See [`Link::retry_soon`].

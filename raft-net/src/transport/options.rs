@@ -29,7 +29,7 @@ pub struct Options {
     pub control: LaneBounds,
     /// Limits of each peer's queue for AppendEntries.
     pub append: LaneBounds,
-    /// Time limit for connecting to one address, and again for the handshake. The lookup of a name can take 30 s.
+    /// Timeout for connecting to one address, and again for the handshake. A DNS lookup can take 30 s.
     pub handshake_timeout: Duration,
     /// A connection fails after this time without progress in a write or a snapshot transfer. After a
     /// snapshot transfer is interrupted, the sender also tries to reconnect for this long. A connection on which the
@@ -84,13 +84,13 @@ pub struct ExtraOptions {
     /// Gets the streams that other nodes open with [`open_stream`](crate::open_stream). The transport closes a
     /// stream if this is `None`, or if the channel is full.
     pub streams: Option<mpsc::Sender<PeerStream>>,
-    /// Whether a member must have shown a valid certificate to announce another address than the configuration has.
-    /// Set this if the connector uses TLS, but the listener also accepts callers without a certificate.
+    /// Whether a member needs a valid certificate to announce an address that is not in the configuration. Set this if
+    /// the connector uses TLS, but the listener does not require client certificates.
     pub addresses_need_certificate: bool,
-    /// Chooses the connector for each peer. The connector of the transport then serves only for greetings.
+    /// Chooses the connector for each peer. The transport's default connector is then used only for greetings.
     pub connectors: Option<Arc<dyn PeerConnectors>>,
-    /// The transport starts with the value of this channel, and publishes each change there. Store the value, so that
-    /// the copies of members stay refused after a restart.
+    /// The clone detection state. The transport reads the initial value from this channel and publishes every change.
+    /// Persist the value, so that cloned members stay refused after a restart.
     pub places: Option<watch::Sender<Places>>,
     /// Works like [`places`](Self::places). Store the value in the data directory, and
     /// [record each clean shutdown](Lineage::record_stop), so that a member can move to the address of a caught copy.

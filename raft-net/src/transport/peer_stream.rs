@@ -24,7 +24,7 @@ pub struct PeerStream {
 }
 
 impl PeerStream {
-    /// Returns `None` if the program of the other node is too old for streams.
+    /// Returns `None` if the other node's version is too old for streams.
     pub(super) fn of(
         Dialed { stream, answer: peer, minor_version, .. }: Dialed,
     ) -> Result<Option<Self>, ConnectionError> {

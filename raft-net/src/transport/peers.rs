@@ -1,4 +1,4 @@
-//! [`Peers`], the view that an application has of the directory of a transport.
+//! [`Peers`], the application's handle for reaching a transport's peers by node id.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -19,7 +19,7 @@ use crate::transport::shared::Shared;
 #[non_exhaustive]
 pub struct Peers(Weak<Shared>);
 
-/// A member of another cluster that has expected one of its own peers at the address of this node.
+/// A member of another cluster that connected to this node's address, expecting one of its own peers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ForeignCaller {
@@ -38,7 +38,7 @@ impl Peers {
         Self(Arc::downgrade(shared))
     }
 
-    /// Opens a stream to a peer, and checks its node id and its cluster id. Returns `None` if its program is too old
+    /// Opens a stream to a peer, and checks its node id and its cluster id. Returns `None` if its version is too old
     /// for streams.
     ///
     /// # Errors
@@ -54,14 +54,13 @@ impl Peers {
         self.0.upgrade().is_some_and(|shared| shared.state().is_connected(peer))
     }
 
-    /// The last caller of this kind that the transport has refused.
+    /// The most recently refused [`ForeignCaller`].
     #[must_use]
     pub fn foreign_caller(&self) -> Option<ForeignCaller> {
         self.0.upgrade()?.state().directory.foreign_caller().cloned()
     }
 
-    /// The copies of members that the transport has refused since its start, and this node if members refuse it as a
-    /// copy.
+    /// The cloned members refused since the transport started. Includes this node if its peers refuse it as a clone.
     #[must_use]
     pub fn refused_copies(&self) -> Vec<RefusedCopy> {
         self.0.upgrade().map_or_else(Vec::new, |shared| shared.state().refused_copies())

@@ -1,14 +1,17 @@
-//! Decides which of two processes with one node id keeps its place. Does no I/O: `copies` collects the evidence.
+//! Clone detection: decides which of two processes with the same node id is the real member, for example after a VM was
+//! cloned. This module does no I/O; `copies` sends the probes.
 //!
-//! The *place* of a member is the address at which it has last answered, or else its recorded address. A process at
-//! another address takes the place only if no other process of that member answers there. Otherwise it is a *copy*.
+//! A member's *recorded* address is the one in the cluster configuration. Its *place* is the address where it last
+//! responded, initially the recorded address. When its id appears at another address, this node probes the place. If a
+//! different process of that member responds, the newcomer is a *copy* and is refused; otherwise the member has moved. A
+//! copy that keeps connecting is *caught*: its address is remembered.
 //!
-//! Invariant (caught stays caught): the address of a copy stays refused until an operator records it for the member, or
-//! the member's current data directory runs there (see `lineage`). Otherwise the copy would take the place at the next restart of
-//! the original.
+//! Invariant (caught stays caught): that address stays refused until an operator records it for the member, or the
+//! member's current data directory moves there (see `lineage`). Otherwise the copy would take over when the original
+//! restarts.
 //!
-//! Invariant (fenced): a node that members have caught talks only to these members, until one of them admits it.
-//! Otherwise it would form a second majority with members that were away when it was caught.
+//! Invariant (fenced): a caught node talks only to the members that caught it, until one of them admits it. Otherwise it
+//! could form a second quorum with members that were down at the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,11 +25,11 @@ use crate::transport::handshake::Refusal;
 use crate::transport::handshake::exchange::Incarnation;
 use crate::transport::lineage::{Descent, Lineage};
 
-/// A process counts as caught when it is refused again after this time. Its first hello can be the late one of a
-/// process that has just ended.
+/// A process is caught if it is refused again this long after its first refusal. A single hello proves nothing, because
+/// it may be a delayed message from a process that just exited.
 const CAUGHT_AFTER: Duration = Duration::from_millis(500);
 
-/// The most addresses of copies for one member. A further one replaces the oldest.
+/// The maximum number of copy addresses remembered per member. The oldest is evicted first.
 const MAX_COPIES: usize = 16;
 
 /// What a transport has learned about members that have moved, and about copies of members. An application stores this
@@ -35,7 +38,7 @@ const MAX_COPIES: usize = 16;
 #[non_exhaustive]
 pub struct Places(BTreeMap<NodeId, Place>);
 
-/// The order of the fields is part of the stored form.
+/// Field order is part of the on-disk format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Place {
     /// The address in the configuration.
@@ -50,7 +53,7 @@ struct Place {
 }
 
 impl Place {
-    /// Whether the configuration tells all that this value has.
+    /// Whether this value adds nothing to the configuration.
     fn is_plain(&self) -> bool {
         self.current == self.recorded && self.copies.is_empty() && self.own_original.is_none()
     }
@@ -70,7 +73,7 @@ pub struct RefusedCopy {
     pub at: Instant,
 }
 
-/// A process that wants to be taken for a member.
+/// A process that claims a member's id.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     pub(super) member: NodeId,
@@ -89,10 +92,10 @@ pub(super) struct Holder {
     pub(super) address: String,
 }
 
-/// Where to ask for the holder of a place.
+/// Where to check whether the original process is still running.
 pub(super) struct Probe {
     pub(super) address: String,
-    /// The result of the last lookup. A new lookup can be slow, and can already lead to the other process.
+    /// The cached DNS result. A new lookup could be slow, or already point to the other process.
     pub(super) resolved: Option<String>,
 }
 
@@ -106,7 +109,7 @@ struct Suspect {
 #[derive(Debug, Default)]
 struct Member {
     place: Place,
-    /// The process that has last answered at the place, and the result of that lookup.
+    /// The process that last responded at the place, and its resolved address.
     serving: Option<(Incarnation, String)>,
     /// The last refused process at each address.
     suspects: Vec<Suspect>,
@@ -133,7 +136,7 @@ impl PlaceRegistry {
         self.lineage.own()
     }
 
-    /// Leaves out what the configuration tells, so the result is empty in most clusters.
+    /// Omits places that follow from the configuration, so the result is empty in most clusters.
     pub(super) fn places(&self) -> Places {
         let all = self.members.iter().map(|(id, member)| (*id, member.place.clone()));
         Places(all.filter(|(_, place)| !place.is_plain()).collect())
@@ -154,7 +157,7 @@ impl PlaceRegistry {
         }
     }
 
-    /// Takes note that an operator has named the recorded address of a member.
+    /// Accepts the member's recorded address again, because an operator set or confirmed it.
     pub(super) fn admit_recorded(&mut self, id: NodeId) {
         let Some(Member { place, suspects, .. }) = self.members.get_mut(&id) else { return };
         place.expects_move = true;
@@ -193,8 +196,8 @@ impl PlaceRegistry {
         self.lineage.record_original(id, if has_copies { descent.map(|stated| stated.run) } else { None });
     }
 
-    /// Records that the process at `address` has caught this node. Returns whether that is news. Only the process at
-    /// the place of a member counts, because copies take the originals for copies.
+    /// Records that the process at `address` caught this node, and returns whether that is new. Only the process at the
+    /// member's place is believed, because to a copy, the originals look like copies.
     pub(super) fn fence(&mut self, by: NodeId, address: &str, original: &str) -> bool {
         match self.members.get_mut(&by) {
             Some(Member { place, .. }) if place.current == address => {

@@ -1,7 +1,7 @@
-//! Looks for members that answer at none of their known addresses.
+//! Rediscovers members that are unreachable at all of their known addresses.
 //!
-//! The operator's list ([`Local::join`](crate::Local::join)) has addresses without ids. A greeting tells who runs at
-//! such an address. So members that have all moved find each other without a leader.
+//! The join list ([`Local::join`](crate::Local::join)) has addresses but no node ids, so this module greets each address
+//! to learn which node runs there. Members can thus find each other without a leader, even if all have moved.
 
 use std::sync::Arc;
 

@@ -223,7 +223,7 @@ impl Shared {
         }
     }
 
-    /// Takes note of the node that has answered a greeting at `address`, if it is a peer without a connection.
+    /// Records the address of a disconnected peer that responded to a greeting.
     pub(crate) async fn found(self: &Arc<Self>, responder: &Responder, address: &str) {
         let Hello { opening, body } = &responder.hello;
         let is_missed = {
@@ -267,7 +267,7 @@ impl Shared {
     /// Decides whether to accept an incoming connection. An accepted connection replaces the older one from
     /// the same node for the same lane.
     ///
-    /// A stream of the application gets no `IncomingConnection`, because the transport does not keep it.
+    /// An application stream gets no `IncomingConnection`, because the transport does not keep it.
     pub(crate) async fn admit(
         self: &Arc<Self>,
         call: Call,
@@ -472,7 +472,7 @@ impl State {
         self.links.get(&peer).is_some_and(|links| links.control.is_connected())
     }
 
-    /// Whether a peer has no connection, and no connected peer has this address.
+    /// Whether some peer is disconnected, and no connected peer uses this address.
     pub(crate) fn may_find_peer_at(&self, address: &str) -> bool {
         let (connected, missing): (Vec<_>, Vec<_>) =
             self.links.keys().partition(|peer| self.is_connected(**peer));
@@ -481,7 +481,7 @@ impl State {
     }
 }
 
-/// The subject under which the log remembers its last line about the greetings of a node.
+/// The key for suppressing duplicate log lines about a node's greetings.
 pub(crate) fn greetings_of(id: NodeId) -> String {
     format!("greetings of {id}")
 }

@@ -7,7 +7,7 @@
 //! The sender may send one chunk for each credit. The receiver first grants credits for a window of chunks, and
 //! then one more for each chunk that it has written. So neither side needs memory for more than this window.
 //! While its disk is busy or a chunk is arriving slowly, the receiver sends `Working`. A
-//! connection fails if one side sends nothing for too long, but a transfer has no total time limit. If a
+//! connection fails if one side sends nothing for too long, but a transfer has no total timeout. If a
 //! connection fails after the receiver has answered `Have`, the sender reconnects and offers the same file
 //! again.
 //!

@@ -1,4 +1,4 @@
-//! Tests the search for paths and the list of expiries, with the files of one node.
+//! Tests certification path building and expiry reporting, using one node's TLS files.
 
 mod expiries;
 mod search;

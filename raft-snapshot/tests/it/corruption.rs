@@ -1,4 +1,4 @@
-//! Damages each part of a snapshot file. The store must report the damage, either when it opens or when the
+//! Corrupts each part of a snapshot file. The store must report the corruption, either when it opens or when the
 //! snapshot is read. The store must never return wrong data.
 
 use std::io::{ErrorKind, Read};

@@ -2,7 +2,7 @@
 //! reopened store finds.
 //!
 //! For each operation, and for each possible state of the disk after it, the following must hold:
-//! * Opening succeeds. It accepts no invalid file, and reports no damage that the scenario has not caused.
+//! * Opening succeeds. It accepts no invalid file, and reports no corruption that the scenario has not caused.
 //! * If a snapshot was reported as published, or was loaded when the store was opened earlier, the directory
 //!   contains that snapshot or a newer one.
 //! * If a transfer had finished before the crash, repeating it sends no chunk.

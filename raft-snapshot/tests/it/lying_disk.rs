@@ -1,4 +1,4 @@
-//! Tests with a disk that reports successful syncs, but stores wrong bytes. The store must detect the wrong
+//! Tests with a disk that reports successful fsyncs, but stores wrong bytes. The store must detect the wrong
 //! bytes when it reads the file back.
 
 use std::io;

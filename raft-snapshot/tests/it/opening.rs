@@ -1,4 +1,4 @@
-//! Opens directories with files that are damaged, in a newer format, unfinished, or unrelated to the store.
+//! Opens directories with files that are corrupt, in a newer format, unfinished, or unrelated to the store.
 
 use raft_core::fs::{File, Fs, StdFs};
 use raft_core::storage::SnapshotStore;

@@ -120,7 +120,7 @@ fn an_older_snapshot_is_refused() {
             matches!(event, SnapshotEvent::Failed { received: false, last, .. } if last == meta_at(index).last)
         );
         assert!(
-            reason(&event).contains("not newer than the published one of entry 20@2"),
+            reason(&event).contains("not newer than the published snapshot of entry 20@2"),
             "{}",
             reason(&event)
         );
@@ -245,7 +245,7 @@ fn a_full_disk_fails_the_job_and_its_file_is_removed() {
     store.create(10);
     leave_free(&fs, 200);
     let event = store.try_create(20);
-    assert!(reason(&event).contains(".part: writing the view failed after"), "{}", reason(&event));
+    assert!(reason(&event).contains(".part: writing the snapshot failed after"), "{}", reason(&event));
     assert_eq!(snapshots(&fs), [file_name(10)]);
     fs.set_capacity(None);
     store.create(20);
@@ -353,7 +353,11 @@ fn a_single_disk_error_never_loses_a_published_snapshot() {
         assert_eq!(store.files.fatal_error().is_some(), operation.kind == OperationKind::SyncDir);
         if operation.kind == OperationKind::SyncDir {
             let again = store.try_create(40);
-            assert!(reason(&again).contains("an earlier sync of the directory failed"), "{}", reason(&again));
+            assert!(
+                reason(&again).contains("an earlier fsync of the directory failed"),
+                "{}",
+                reason(&again)
+            );
         } else {
             store.create(40);
             assert_eq!(snapshots(&fs).len(), 2, "{operation:?}");

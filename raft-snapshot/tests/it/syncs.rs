@@ -1,4 +1,4 @@
-//! Checks that every sync in the code is necessary: without it, some crash loses a snapshot.
+//! Checks that every fsync in the code is necessary: without it, some crash loses a snapshot.
 
 use crate::crash::explore;
 

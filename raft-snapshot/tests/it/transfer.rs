@@ -1,4 +1,4 @@
-//! Tests the transfer of snapshots. Chunks may arrive in any order, be missing or be damaged. The sender's
+//! Tests the transfer of snapshots. Chunks may arrive in any order, be missing or be corrupt. The sender's
 //! *offer* (its description of the snapshot) may be invalid or outdated. A transfer may resume or be replaced.
 
 use std::io::ErrorKind;
@@ -105,7 +105,7 @@ fn a_changed_chunk_is_found_at_the_end_and_the_file_is_removed() {
         let error = sink.finish().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidData, "{error}");
         assert!(error.get_ref().unwrap().is::<FileError>(), "{error}");
-        assert!(reason(&store.publish(&info)).contains("no transfer of it was finished"));
+        assert!(reason(&store.publish(&info)).contains("no transfer completed"));
         assert!(!store.sink(&info).have().unwrap().contains(0), "a wrong file is not resumed");
     }
     transfer(&info, &mut *source, &mut *store.sink(&info)).unwrap();
@@ -167,7 +167,7 @@ fn an_offer_that_is_not_newer_is_refused() {
     store.create(20);
     for index in [10, 20] {
         let error = store.sink(&from_another_node(index).0).have().unwrap_err();
-        assert!(error.to_string().contains("not newer than the published one of entry 20@2"), "{error}");
+        assert!(error.to_string().contains("not newer than the published snapshot of entry 20@2"), "{error}");
     }
 }
 
@@ -251,7 +251,7 @@ fn only_the_last_finished_transfer_can_be_published() {
     let mut sink = store.sink(&other_leader);
     assert!(sink.have().unwrap().contains(other_leader.chunk_count() - 1));
     sink.finish().unwrap();
-    assert!(reason(&store.publish(&info)).contains("no transfer of it was finished"));
+    assert!(reason(&store.publish(&info)).contains("no transfer completed"));
     assert!(received(&store.publish(&other_leader)));
     let (sent, mut source) = store.files.source().unwrap();
     assert_eq!(sent, other_leader);
@@ -275,7 +275,7 @@ fn a_newer_sink_replaces_the_older_one() {
         earlier.finish().unwrap_err(),
         overtaken.have().unwrap_err(),
     ] {
-        assert!(error.to_string().contains("another transfer has replaced this one"), "{error}");
+        assert!(error.to_string().contains("superseded by a newer transfer"), "{error}");
     }
     assert!(later.write_chunk(0, &garbage).unwrap_err().to_string().contains("after `finish`"));
     // This sink is created after the transfer was finished. It reports all chunks as present and must not

@@ -17,7 +17,7 @@ use crate::transport::error::ConnectionError;
 use crate::transport::framed_stream::FramedStream;
 use crate::transport::lineage::Descent;
 
-/// A random number that tells the transports of one node id apart. Only a transport of this release states one.
+/// A random number that distinguishes processes with the same node id. Older releases do not send it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Incarnation(pub(crate) u64);
 
@@ -27,7 +27,7 @@ impl Incarnation {
     }
 }
 
-/// What a transport states about itself after its hello. Release 0.1.4 states and reads only the incarnation.
+/// The process identity that follows a hello. Release 0.1.4 sends and reads only the incarnation.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Process {
     pub incarnation: Incarnation,
@@ -68,16 +68,16 @@ pub(crate) struct Dialed {
     pub answer: Hello,
     pub minor_version: u8,
     pub process: Option<Process>,
-    /// The result of the lookup at which the peer has answered.
+    /// The resolved address at which the peer responded.
     pub resolved: String,
     /// Only on `Lane::Greeting`: why the peer would refuse Raft messages from this node.
     pub objection: Option<Refused>,
 }
 
-/// Time limits of a connection.
+/// Timeouts of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
-    /// Time limit for connecting to one address, and again for the handshake.
+    /// Timeout for connecting to one address, and again for the handshake.
     pub handshake: Duration,
     /// A read or write fails after this time without progress.
     pub stall: Duration,
@@ -88,7 +88,7 @@ pub(crate) struct Timeouts {
 pub(crate) enum Purpose {
     /// The traffic of the hello's lane.
     Lane,
-    /// Bytes of the application. Version 1 of the protocol takes such a hello for a plain greeting.
+    /// An application stream. Protocol version 1 treats such a hello as a plain greeting.
     Stream,
 }
 
@@ -197,7 +197,7 @@ async fn receive<T, F: Future<Output = Result<Welcome<T>, Refusal>>>(
 ) -> Result<Answered<T>, ConnectionError> {
     if let Err(error) = stream.read_preamble(Preamble::Peer).await {
         if matches!(&error, ConnectionError::Preamble(other) if other.is_other_version()) {
-            // The own preamble tells the caller which program is the older one.
+            // Send this node's preamble, so that the caller can tell which side is older.
             stream.push_preamble(Preamble::Peer);
             stream.flush().await?;
         }

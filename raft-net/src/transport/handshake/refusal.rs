@@ -89,8 +89,8 @@ pub enum Refusal {
     /// Neither node belongs to a cluster, so they can only exchange identities with [`greet`](crate::greet).
     #[error("neither node belongs to a cluster yet: only greetings are accepted")]
     NoCluster,
-    /// Another process has the id of the node at `address`, and was there first. Only a node that states its process
-    /// gets this refusal, so older programs never have to decode it.
+    /// The node at `address` is a clone: another process had its node id first. Older releases, whose hello has no
+    /// process identity, never receive this refusal.
     #[error(
         "the node at {address} runs with a copy of the data directory of the member at {original}: stop the copy. If the \
          member has moved, stop its old process, and record the new address in the configuration"
@@ -99,9 +99,9 @@ pub enum Refusal {
     Copy {
         /// The address of the refused process.
         address: String,
-        /// The address of the process that keeps its place.
+        /// The address of the original process.
         original: String,
-        /// Whether the sender of this refusal also refuses the address while the original is away.
+        /// Whether the address stays refused even while the original is down.
         is_lasting: bool,
     },
 }

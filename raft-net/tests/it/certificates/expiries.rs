@@ -1,4 +1,4 @@
-//! Tests which certificates count as those on which connections depend.
+//! Tests which certificates `Tls::expiries` reports.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};

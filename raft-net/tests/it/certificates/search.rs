@@ -58,7 +58,7 @@ fn certval_gets_only_unusual_paths_that_authorities_have_signed() {
     }
     assert_refused(check(&[own.root()]), "unknown issuer", 0);
     let client = middle.with(|params| params.is_ca = IsCa::ExplicitNoCa);
-    assert_refused(check(&[own.signed_by(&client), client.signed_by(&root)]), "is no authority", 0);
+    assert_refused(check(&[own.signed_by(&client), client.signed_by(&root)]), "is not a CA", 0);
 }
 
 #[test]
