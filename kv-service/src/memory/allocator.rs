@@ -1,9 +1,9 @@
-//! Trades the allocator's speed for memory when a node has little.
+//! Tunes mimalloc to save memory, at some cost in speed, when a node runs short.
 //!
-//! mimalloc keeps freed memory resident for some seconds, and each thread takes its pages from there. A page of 512 KiB
-//! then stays resident as a whole for as long as the thread has one block in it. After a burst of long responses, that
-//! comes to about 5 MiB per thread, which no other thread can release. Memory that goes back to the kernel at once costs
-//! page faults instead.
+//! mimalloc keeps freed memory resident for a few seconds, and threads take new pages from that pool. A whole 512 KiB page
+//! then stays resident while its thread has a single block in it. After a burst of large responses, this wastes about 5 MiB
+//! per thread, which no other thread can release. Returning freed memory to the kernel immediately (*purging*) avoids the
+//! waste but costs page faults.
 
 use std::cell::Cell;
 use std::ffi::c_long;
@@ -21,7 +21,7 @@ const PAGE_KIBIBYTES: c_long = 64;
 /// A worker that was busy for less has touched few pages, and trimming would cost more than its work.
 const MIN_BUSY_TIME: Duration = Duration::from_micros(100);
 
-/// Makes each worker release its empty pages before it sleeps. For more workers than the memory affords.
+/// Makes each worker release its empty pages before it sleeps. Used when there are too many workers for the memory limit.
 pub(crate) fn trim_idle_workers(workers: &mut Builder) {
     thread_local!(static WOKEN_AT: Cell<Instant> = Cell::new(Instant::now()));
     workers.on_thread_unpark(|| WOKEN_AT.set(Instant::now()));

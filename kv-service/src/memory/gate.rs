@@ -1,4 +1,5 @@
-//! Delays the writes that make the store larger, so that they never take more memory than the last measurement has left.
+//! Admission control for writes that grow the store. Each memory measurement grants a budget in bytes. Once that budget is
+//! spent, writes wait for the next measurement.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -6,24 +7,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use tokio::sync::{Mutex, Notify};
 
-/// With this much left, all running writes together fit, so the gate does not count them.
+/// A budget this large fits all writes in flight, so the gate stops counting them.
 const AMPLE_BYTES: u64 = 1 << 30;
 
 /// Invariant: a write starts only while `admitted` is below `allowed`. The running writes thus count against each new
 /// measurement, which may not contain them yet.
 #[derive(Debug)]
 pub(super) struct Gate {
-    /// The growth of all writes that have started, and of those that have ended.
+    /// Running totals, in bytes, of the writes that started and of those that finished.
     admitted: AtomicU64,
     finished: AtomicU64,
     allowed: AtomicU64,
     has_waiters: AtomicBool,
-    /// Writes wait in their order, and only the first one watches `measured`.
+    /// Keeps waiting writes in FIFO order. Only the first listens to `measured`.
     queue: Mutex<()>,
     measured: Notify,
 }
 
-/// Counts a write until it is dropped.
+/// Counts a write as in flight until this guard is dropped.
 #[derive(Debug)]
 pub(crate) struct Growth(Option<(Arc<Gate>, u64)>);
 

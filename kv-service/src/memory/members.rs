@@ -1,4 +1,5 @@
-//! Decides from the memory of all voters how large the store may become, and which member should lead.
+//! Combines the voters' memory reports into a size limit for the store, and decides whether a leader that is short of
+//! memory should transfer leadership.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use raft_core::configuration::Configuration;
 use raft_core::types::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// A member outside the majority gets less history for its sake, but no less than this.
+/// The history shrinks to fit an undersized minority of voters, but not below this size.
 const MIN_HISTORY_BYTES: u64 = 16 << 20;
 
 /// What a member tells the leader.
@@ -54,13 +55,14 @@ impl Reports {
         for_history.fold(self.of_majority(members), u64::min)
     }
 
-    /// Returns a voter to which a leader with this report should hand over: the cluster can then hold clearly more.
+    /// Returns a voter to transfer leadership to, if the cluster could then hold significantly more data.
     pub(crate) fn successor(&self, members: &Configuration, own: Report) -> Option<NodeId> {
         let clearly_more = |bytes: u64| bytes.saturating_add(bytes / 8);
         let voters = self.reachable.iter().filter(|id| members.quorum().contains(**id));
         let best = voters.map(|id| self.last[id]).max_by_key(|report| report.capacity)?;
-        // A leader uses more memory than a follower, so equal members must not pass the lead around. One that cannot
-        // apply stops the whole cluster.
+        // A leader uses more memory than a follower, so comparing capacities alone would make equal members trade
+        // leadership forever. A leader that cannot apply entries (capacity 0) stalls the cluster, so any working voter is
+        // better.
         let gains = match own.capacity {
             0 => best.capacity > 0,
             _ => {

@@ -54,21 +54,21 @@ use system::{Cgroup, Charges};
 
 use crate::store::Activity;
 
-/// The memory of the kernel for an idle socket.
+/// Kernel memory per idle socket.
 const SOCKET_BYTES: u64 = 4 << 10;
 
 /// The approximate memory of an idle connection with its socket, without streams.
 const CONNECTION_BYTES: u64 = 12 << 10;
 
-/// The step in which a node names the memory that it needs. A finer figure would change, and be logged, again and again.
+/// The granularity of the reported memory requirement. A finer figure would keep changing and flood the log.
 const NEED_STEP_BYTES: u64 = 64 << 20;
 
-/// The limit at the start of a node, in bytes.
+/// A node's memory limit at startup, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit {
-    /// The operator has set it.
+    /// Set by the operator.
     Given(u64),
-    /// The node follows its changes.
+    /// Detected from the system, and reread while the node runs.
     OfSystem(u64),
 }
 
@@ -80,13 +80,12 @@ impl Limit {
         if bytes < MAX_BYTES { bytes } else { MAX_BYTES }
     }
 
-    /// Whether the files in `dir` take their memory from this limit: they are on tmpfs, and the cgroup has less memory
-    /// beside the node than the node itself.
+    /// Whether files in `dir` count towards this limit: they are on tmpfs, and the cgroup allows less than twice the limit.
     pub(crate) fn includes(self, dir: &Path) -> bool {
         system::is_on_tmpfs(dir) && Cgroup::find().is_some_and(|cgroup| cgroup.capacity() < 2 * self.bytes())
     }
 
-    /// The size of a buffer that gets at most the `parts`-th part of the memory.
+    /// Caps a buffer's usual size at 1/`parts` of the limit, but not below 1 MiB.
     pub(crate) fn fit(limit: Option<Self>, usual_bytes: usize, parts: u64) -> usize {
         let part = limit.and_then(|limit| usize::try_from(limit.bytes() / parts).ok());
         part.map_or(usual_bytes, |part| part.max(1 << 20).min(usual_bytes))
@@ -95,7 +94,7 @@ impl Limit {
 
 /// The memory that a node holds for its clients.
 pub(crate) trait Clients: Debug + Send + Sync {
-    /// The bytes that end with the running calls.
+    /// The bytes that will be freed when the running requests finish.
     fn transient_bytes(&self) -> u64;
 
     fn connections(&self) -> u64;
@@ -103,17 +102,17 @@ pub(crate) trait Clients: Debug + Send + Sync {
     /// The bytes of open streams and watches.
     fn stream_bytes(&self) -> u64;
 
-    /// Closes a part of the connections, because the node needs their memory.
+    /// Closes some connections to free their memory.
     fn close_some(&self);
 
-    /// Delays calls beyond `available` bytes. If the memory `is_exhausted`, also refuses what cannot wait.
+    /// Delays requests beyond `available` bytes. If `is_exhausted`, also refuses those that cannot wait.
     fn limit_to(&self, available: u64, is_exhausted: bool);
 
-    /// Ends the calls whose clients neither read nor send, because writes wait for their memory.
+    /// Cancels the requests of stalled clients, because writes are waiting for that memory.
     fn release_hoarded(&self);
 }
 
-/// The memory of a node. Without a limit, it measures nothing and allows everything.
+/// A node's memory controller. Without a limit, it measures nothing and allows everything.
 #[derive(Debug)]
 pub(crate) struct Memory {
     source: Option<Limit>,
@@ -126,18 +125,18 @@ pub(crate) struct Memory {
     /// The latest plan, or `None` before the first measurement. Ordinary writes never take this lock: they check `gate`
     /// and the atomic flags below.
     plan: RwLock<Option<MemoryPlan>>,
-    /// What the cgroup is charged beside this process, as far as that reduces the limit.
+    /// The cgroup's memory use outside this process, to the extent that it counts towards the limit.
     beside: RwLock<Charges>,
     has_data_on_tmpfs: bool,
-    /// The estimated limit with which a node that is too small would serve.
+    /// The estimated limit that an undersized node needs.
     needed: AtomicU64,
     /// The size of the store that this node can hold, measured after it has freed what it can.
     capacity: AtomicU64,
-    /// The size that the voters allow, while this node leads.
+    /// The store size that the voters have memory for, while this node leads.
     cluster_ceiling: AtomicU64,
     is_under_pressure: AtomicBool,
     is_full: AtomicBool,
-    /// Whether this node leads, and knows that no other member would do better.
+    /// Whether this node is the leader, and transferring leadership would not relieve a shortage.
     decides: AtomicBool,
     is_too_small: AtomicBool,
     defragmenting: Mutex<()>,
@@ -208,7 +207,7 @@ impl Memory {
         })
     }
 
-    /// Names what takes memory from the keys, beyond the part that the headroom covers.
+    /// Names the significant consumers of memory other than the keys.
     pub(crate) fn competitors(&self) -> Vec<&'static str> {
         let reading = self.read().unwrap_or_default();
         let all = [(reading.connections, "open connections"), (reading.files, "files on tmpfs")];
@@ -224,7 +223,7 @@ impl Memory {
         self.plan().is_none_or(|plan| plan.connections == Connections::Accept)
     }
 
-    /// The memory that one more long answer may take.
+    /// The memory available for another large response.
     pub(crate) fn spare(&self) -> u64 {
         self.plan().map_or(i64::MAX.cast_unsigned(), |plan| plan.spare)
     }
@@ -258,21 +257,22 @@ impl Memory {
         self.is_too_small.load(Relaxed)
     }
 
-    /// Records that the store waits for memory after `loaded` bytes of its snapshot and its log, before `remaining` more.
+    /// Estimates the limit for a store that ran out of memory after `loaded` bytes of snapshot and log, with `remaining` to
+    /// go.
     pub(crate) fn estimate_need(&self, loaded: u64, remaining: u64) {
         if let Some(reading) = self.read() {
             self.needed.store(reading.needed_limit(loaded, remaining), Relaxed);
         }
     }
 
-    /// Tells the operator about a node that [is too small](Self::is_too_small).
+    /// The operator's message for a node that [is too small](Self::is_too_small).
     pub(crate) fn shortage(&self) -> String {
         let limit = self.limit.load(Relaxed);
         let steps = self.needed.load(Relaxed).max(limit) / NEED_STEP_BYTES + 1;
         format!(
-            "the data does not fit into the {} MiB of memory of this node: it needs about {} MiB to apply its log, with \
-             the history in it. The node serves no keys, and nothing is lost. Raise --memory-limit, or the limit of its \
-             cgroup, which it follows without a restart",
+            "the data does not fit into the {} MiB of memory of this node: it needs about {} MiB to apply its log, \
+             including history. The node serves no keys, and nothing is lost. Raise --memory-limit or the cgroup's memory \
+             limit; a new cgroup limit takes effect without a restart",
             limit >> 20,
             steps * (NEED_STEP_BYTES >> 20)
         )
@@ -289,7 +289,7 @@ impl Memory {
         self.decides.store(decides, Relaxed);
     }
 
-    /// Lets a write make the store larger by this many bytes, if that is possible now.
+    /// Admits a write that grows the store by `bytes`, unless it would have to wait.
     pub(crate) fn try_grow(&self, bytes: u64) -> Option<Growth> {
         self.gate.try_admit(bytes)
     }

@@ -1,4 +1,5 @@
-//! Measures the memory on its own thread, which runs even while the node loads its store or applies a long entry.
+//! The thread that measures memory use and carries out each [`MemoryPlan`]. It measures more often as the node nears its
+//! limit. Being a dedicated thread, it keeps running while the node loads a snapshot or applies a slow entry.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,25 +17,25 @@ use super::{Limit, Memory, system};
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 
-/// No node takes memory faster. So the next measurement comes before the free memory is used up.
+/// An upper bound on the allocation rate, used to schedule the next measurement before free memory can run out.
 const MAX_BYTES_PER_MICROSECOND: u64 = 2000;
 
 /// The time between two readings of the limit.
 const LIMIT_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long the connections may not fit before the node closes some, or further ones.
+/// How long connections must exceed their share before each round of closing some.
 const CLOSE_PAUSE: Duration = Duration::from_millis(100);
 
 struct Monitor {
     cgroup: Option<Cgroup>,
     limit_read_at: Instant,
-    /// The last time at which the connections did fit, or the node closed some.
+    /// When the connections last fit, or some were last closed.
     relieved_at: Instant,
     allocator: Allocator,
 }
 
 impl Memory {
-    /// Starts the measurements, if the node has a limit. They end when the last reference is dropped.
+    /// Starts the monitor thread if the node has a limit. The thread exits when `self` is dropped.
     pub(crate) fn start(self: &Arc<Self>) -> io::Result<()> {
         if self.read().is_none() {
             return Ok(());
@@ -116,11 +117,12 @@ impl Monitor {
             && let Some(limit) = system::limit_in(self.cgroup.as_ref())
             && memory.limit.swap(limit, Relaxed) != limit
         {
-            tracing::info!("the limit of the memory is now {} MiB", limit >> 20);
+            tracing::info!("the memory limit is now {} MiB", limit >> 20);
         }
     }
 
-    /// With swap, or with a `--memory-limit` below that of the cgroup, the charges use up that difference first.
+    /// Records the cgroup's memory use outside this process. If the cgroup allows more than the node's limit, because of
+    /// swap or a lower `--memory-limit`, that slack absorbs the use first.
     fn follow_charges(&self, memory: &Memory) {
         let mut beside = Charges::default();
         if let Some(cgroup) = &self.cgroup {

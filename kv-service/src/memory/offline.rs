@@ -1,7 +1,8 @@
-//! Keeps a command that loads a store within what its container has left, because a node may be serving beside it.
+//! Stops offline commands, such as a restore, before they exhaust their container's memory. An OOM kill could take down a
+//! node that runs in the same container.
 //!
-//! The command measures as it reads, and stops before it has changed anything. So only a measurement refuses a load, and
-//! estimates merely name the memory that it would need.
+//! A command measures its memory as it loads the store, and fails before it changes anything. Only a measurement can stop a
+//! load. Estimates serve only to tell the operator how much memory to provide.
 
 use std::cell::Cell;
 use std::fmt;
@@ -19,16 +20,16 @@ const MIB: u64 = 1 << 20;
 /// Stays free for the page cache, and for the buffers with which the command writes its result.
 const OWN_RESERVE_BYTES: u64 = 12 * MIB;
 
-/// The other processes in the container can still double their memory, up to this growth.
+/// Enough is reserved for the container's other processes to double their memory, up to this cap.
 const MAX_OTHERS_RESERVE_BYTES: u64 = 24 * MIB;
 
 /// A byte of a backup takes less memory than this, even if all keys are empty.
 const MAX_MEMORY_PER_BYTE: u64 = 16;
 
-/// The least input between two measurements, and before the first one.
+/// The minimum input between two measurements, and before the first.
 const MIN_STEP_BYTES: u64 = 64 << 10;
 
-/// The most, because the other processes grow too.
+/// The maximum input between two measurements, since other processes grow too.
 const MAX_STEP_BYTES: u64 = 4 * MIB;
 
 /// The smallest increase in memory that an error message recommends.
@@ -76,7 +77,7 @@ impl From<Shortage> for io::Error {
     }
 }
 
-/// The memory for one load.
+/// Tracks one load against the container's free memory.
 pub(crate) struct Allowance {
     cgroup: Option<Cgroup>,
     /// The resident memory before the load, which does not scale with the input.
@@ -189,7 +190,7 @@ impl Allowance {
         (needed, after(self.input.get() + self.log.get()) - needed)
     }
 
-    /// Fails if the load has stopped for lack of memory. Its own error then says nothing about the input.
+    /// Fails if the load ran out of memory. Check this first, so that the loader's error is not mistaken for corruption.
     pub(crate) fn verdict(&self) -> io::Result<()> {
         self.shortage.get().map_or(Ok(()), |shortage| Err(shortage.into()))
     }

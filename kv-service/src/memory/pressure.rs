@@ -15,8 +15,8 @@ const BASE_BYTES: u64 = 32 * MIB;
 /// The same for an idle node.
 const IDLE_BYTES: u64 = 16 * MIB;
 
-/// The assumed memory for 100 further bytes of the store lies between these bounds. The allocator rounds sizes up by at
-/// most a quarter. The costliest data are empty keys: 100 bytes in the quota, and 144 more reserved for their deletion.
+/// Bounds on the memory needed per 100 bytes of store size. The allocator rounds sizes up by at most a quarter. Empty keys
+/// are the worst case: each counts 100 bytes in the quota and reserves 144 more for its deletion.
 const MIN_COST_PERCENT: u64 = 125;
 const MAX_COST_PERCENT: u64 = 250;
 
@@ -33,7 +33,7 @@ pub(super) struct Reading {
     pub(super) workers: usize,
     /// The process, its sockets, and the files on tmpfs.
     pub(super) resident: u64,
-    /// The part of `resident` that ends with running requests and with the copies of the store.
+    /// The part of `resident` held by running requests and by copies of the store.
     pub(super) transient: u64,
     /// The estimated part of `resident` for open connections, streams and watches.
     pub(super) connections: u64,
@@ -41,7 +41,8 @@ pub(super) struct Reading {
     pub(super) files: u64,
     /// Whether those files grow with the store.
     pub(super) has_data_on_tmpfs: bool,
-    /// The memory of other processes in the cgroup. It delays only long requests, so a tool costs no history and no write.
+    /// Other processes in the cgroup. They delay only large requests, so running a tool never costs history or blocks
+    /// writes.
     pub(super) other_processes: u64,
     pub(super) store: Footprint,
 }
@@ -58,7 +59,7 @@ pub(super) enum MemoryLevel {
     Exhausted,
 }
 
-/// The most memory that this many bytes of a store take.
+/// An upper bound on the memory allocated for a store of this size.
 pub(crate) const fn allocated(store_bytes: u64) -> u64 {
     (store_bytes / 100).saturating_mul(MIN_COST_PERCENT)
 }
@@ -138,7 +139,7 @@ impl Reading {
         ((COPIES_ON_DISK - 1) * self.store.size() + self.limit / 8).saturating_sub(self.files)
     }
 
-    /// The memory of the store, with the gaps between its values.
+    /// The store's memory, including fragmentation.
     const fn of_store(&self) -> u64 {
         self.resident.saturating_sub(self.transient + self.connections + self.files + BASE_BYTES)
     }
@@ -170,14 +171,14 @@ impl Reading {
         self.of_store().saturating_sub(allocated(self.store.size()))
     }
 
-    /// The memory for requests and responses. It never ends, because reads and deletes need some.
+    /// The budget for requests and responses. It never drops to zero, so reads and deletes keep working.
     pub(super) fn for_clients(&self) -> u64 {
         (self.spare() - self.other_processes.cast_signed()).max(self.headroom() / 4).cast_unsigned()
     }
 
-    /// Whether the live data can grow by `growth` without a loss of connections. Beyond a guaranteed part, they get only
-    /// what the live data does not need. That part grows with the store, from a sixteenth to a third of the memory below
-    /// the headroom. So a small store stays writable even if connections cost many times their estimate.
+    /// Whether the live data can grow by `growth` without closing connections. Beyond a guaranteed share, connections get
+    /// only what the live data does not need. That share grows with the store, from a sixteenth to a third of the memory
+    /// below the headroom, so a small store stays writable even if connections cost many times their estimate.
     pub(super) fn fits_connections(&self, growth: u64) -> bool {
         let usable = self.limit - headroom(self.limit);
         let are_few = self.connections <= (self.store.size() / 2).clamp(usable / 16, usable / 3);

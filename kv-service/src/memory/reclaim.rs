@@ -1,4 +1,7 @@
-//! Frees the memory that holds no data, and only then tells the node how large its store can be.
+//! The background task that returns unused memory to the kernel and defragments the heap.
+//!
+//! Each round frees what it can before it updates the node's capacity, so reclaimable memory never makes a node refuse
+//! writes.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,22 +22,22 @@ const MIB: u64 = 1 << 20;
 /// The time between two rounds.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The pause before a step is repeated, while a long entry has the store.
+/// The retry interval while the store is busy with a slow entry.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
-/// The time without freed data after which the allocator returns its free memory, even without pressure.
+/// Once the store has freed nothing for this long, free memory goes back to the kernel even without pressure.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// The buffers of clients also leave free memory. A node without pressure returns it after this much growth.
+/// Client buffers also leave free memory behind. Without pressure, it is returned after resident memory grows this much.
 const BUFFER_BYTES: u64 = 16 * MIB;
 
-/// The store must lack room for this long before the node refuses writes. They wait meanwhile.
+/// How long the store must stay full before writes are refused instead of delayed.
 const FULL_AFTER: Duration = Duration::from_secs(1);
 
 /// The store must wait for memory for this long before the node counts as too small.
 const TOO_SMALL_AFTER: Duration = Duration::from_secs(2);
 
-/// What the earlier rounds have done. Each `…_freed` is the sum of the bytes that the store had freed at that time.
+/// State carried between rounds. Each `…_freed` field is the total that the store had freed when that action last ran.
 struct Rounds {
     checked_at: Instant,
     checked_freed: u64,
@@ -51,7 +54,7 @@ struct Rounds {
 }
 
 impl Memory {
-    /// Runs on the consensus thread, because the heap of that thread has the keys.
+    /// Must run on the consensus thread, whose heap holds the keys.
     pub(crate) async fn reclaim(&self, node: &NodeHandle<Store>) -> Infallible {
         if self.source.is_none() {
             return std::future::pending().await;
@@ -103,7 +106,7 @@ impl Memory {
     }
 
     async fn carry_out(&self, node: &NodeHandle<Store>, plan: Relocation) -> Option<()> {
-        // The node drops a step if a long entry has the store, and the plan must outlive that.
+        // The node discards a step while the store is busy with a slow entry, and the plan must survive that.
         let plan = Arc::new(Mutex::new(plan));
         loop {
             let plan = Arc::clone(&plan);
@@ -117,7 +120,7 @@ impl Memory {
                     return Some(());
                 }
             } else if self.activity.is_restoring.load(Relaxed) || node.status().await.is_none() {
-                // A plan keeps its values, which must not stay beside a snapshot that the node loads.
+                // The plan pins old values, which must be freed before a snapshot loads.
                 return None;
             } else {
                 sleep(BUSY_PAUSE).await;
@@ -133,7 +136,7 @@ async fn release_compacted(node: &NodeHandle<Store>) {
 /// Makes the allocator return its free memory. By itself, it does that only during later allocations.
 async fn collect(node: &NodeHandle<Store>) {
     node.maintain(|_| mimalloc::collect(false)).await;
-    // The system calls for much memory take long.
+    // Returning a lot of memory takes slow system calls.
     drop(spawn_blocking(|| mimalloc::collect(true)).await);
 }
 
@@ -184,8 +187,8 @@ impl Rounds {
         is_quiet && has_changed
     }
 
-    /// If the node should look for sparse pages now, returns the gain for which it moves values. Only freed data makes
-    /// pages sparse. A search takes at most a fiftieth of the time, or more as the pressure grows.
+    /// If a scan for sparse pages is due, returns the minimum gain that justifies moving values. Only freeing data makes
+    /// pages sparse. Scans take at most 2% of the time, or more under pressure.
     fn min_gain(&self, freed: u64, reading: &Reading) -> Option<u64> {
         let size = reading.store.size();
         let (gain, rest) = if reading.capacity() <= reading.store.live || reading.free() < 0 {
@@ -201,8 +204,8 @@ impl Rounds {
         (freed - self.defragmented_freed >= gain && self.defragmented_at.elapsed() >= rest).then_some(gain)
     }
 
-    /// Whether the log has a far larger store than the present one. A restart passes through it, unless a snapshot comes
-    /// first, and must fit wherever the running store fits.
+    /// Whether the store has shrunk enough to need a new snapshot. Otherwise a restart would replay the log through the
+    /// earlier peak, and might not fit in the memory that the running node needs.
     fn has_shrunk(&mut self, reading: &Reading) -> bool {
         let size = reading.store.size();
         let is_shrinking = size < std::mem::replace(&mut self.size, size);
@@ -217,19 +220,19 @@ impl Rounds {
 
     fn publish(&mut self, memory: &Memory, reading: &Reading) {
         let now = Instant::now();
-        // The end of a copy frees its memory.
+        // Waiting for memory that copies pin does not count, because they will be dropped.
         if !memory.activity.memory.is_waiting() || memory.activity.copies.kept() > MIB {
             self.applied_at = now;
         }
         memory.is_too_small.store(now >= self.applied_at + TOO_SMALL_AFTER, Relaxed);
         memory.is_under_pressure.store(reading.is_under_pressure(), Relaxed);
-        // While the node loads a snapshot, its memory does not belong to the size that it knows.
+        // While a snapshot loads, the published store size does not match the memory in use.
         if memory.activity.is_restoring.load(Relaxed) {
             self.had_room_at = now;
             return;
         }
         memory.capacity.store(reading.capacity(), Relaxed);
-        // The margin keeps a full store from accepting and refusing writes in turns.
+        // Hysteresis keeps a full store from flapping between accepting and refusing writes.
         let margin = if memory.is_full.load(Relaxed) { reading.headroom().cast_unsigned() / 32 } else { 0 };
         if memory.ceiling() > reading.store.live + margin {
             self.had_room_at = now;

@@ -1,7 +1,7 @@
-//! The users and roles, and the rules about what each user may do.
+//! Role-based access control (RBAC): users, roles and permission checks.
 //!
-//! The store checks the permissions of a user when it applies a command, and again for each read.
-//! So on every node, a revocation takes effect exactly at its log entry.
+//! The store checks permissions when it applies a command and on each read, so a revocation takes effect at the same log
+//! entry on every node.
 
 mod lookup;
 mod readable;
@@ -56,7 +56,7 @@ enum Use {
 }
 
 impl Access {
-    /// Whether access control is enabled, so that clients must log in.
+    /// Whether authentication is enabled.
     #[must_use]
     pub const fn is_enabled(&self) -> bool {
         self.enabled
@@ -215,8 +215,8 @@ impl Access {
         Ok(())
     }
 
-    /// Whether a change would enable access control while `root` has its role, but no password. Programs before cluster
-    /// version 5 refuse that.
+    /// Whether the change enables authentication while the user `root` has the root role but no password. That is refused
+    /// before cluster version 5.
     pub(super) fn enables_root_without_password(&self, change: &AccessChange<PasswordHash>) -> bool {
         let is_such_a_root =
             |user: &User| user.name == ROOT && user.roles.contains(ROOT) && user.password.is_none();
@@ -225,7 +225,7 @@ impl Access {
             && self.users.values().any(is_such_a_root)
     }
 
-    /// Whether only a certificate can log in a user with the role `root`.
+    /// Whether users with the role `root` can authenticate only with a client certificate.
     pub(crate) fn needs_root_certificate(&self) -> bool {
         self.enabled && !self.users.values().any(|user| user.roles.contains(ROOT) && user.password.is_some())
     }
@@ -235,8 +235,7 @@ impl Access {
         if !root.roles.contains(ROOT) {
             return Err(AccessError::NoRootRole);
         }
-        // The secret is replaced, because every client could read the earlier secret while access
-        // control was disabled.
+        // Any client could read the old secret while authentication was disabled.
         (self.enabled, self.secret) = (true, Some(*secret));
         Ok(())
     }
@@ -245,7 +244,7 @@ impl Access {
         self.users.values_mut().find(|user| user.name == name).ok_or(AccessError::UserUnknown)
     }
 
-    /// Refuses to revoke the role `root` from the user `root` while access control is enabled.
+    /// Refuses to revoke the role `root` from the user `root` while authentication is enabled.
     /// Otherwise, no user could change the users and roles any more.
     fn keep_root(&self, user: &str, role: &str) -> Result<(), AccessError> {
         if self.enabled && user == ROOT && role == ROOT { Err(AccessError::RootNeeded) } else { Ok(()) }

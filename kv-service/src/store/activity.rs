@@ -1,4 +1,4 @@
-//! Counts what this node has done with its store since its start. The counts are not part of the replicated state.
+//! Node-local operation counters and memory accounting for the store. They reset at startup and are not replicated.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -13,7 +13,7 @@ pub(crate) struct Activity {
     pub(crate) puts: Counter,
     /// The keys and values in these operations.
     pub(crate) put_bytes: Counter,
-    /// Delete operations, and the keys that have ended with their lease.
+    /// Delete operations, plus keys deleted with their lease.
     pub(crate) deletes: Counter,
     /// Reads and comparisons.
     pub(crate) ranges: Counter,

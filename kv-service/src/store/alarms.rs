@@ -1,4 +1,5 @@
-//! The alarms of the cluster. The store only records them. The service refuses requests before it proposes them.
+//! The cluster's NOSPACE and CORRUPT alarms. The store only records alarms; the service enforces them by refusing requests
+//! before they reach the log.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,7 +21,7 @@ pub(crate) enum AlarmKind {
 pub(crate) struct Alarm {
     pub(crate) kind: AlarmKind,
     pub(crate) member: u64,
-    /// Whether the cluster has raised the alarm, and not an operator.
+    /// Whether the cluster raised the alarm, rather than an operator.
     pub(crate) is_automatic: bool,
 }
 
@@ -94,7 +95,7 @@ pub(crate) struct SharedAlarms(Arc<Published>);
 #[derive(Debug, Default)]
 struct Published {
     list: Mutex<Vec<Alarm>>,
-    /// One bit for each kind of which an operator has raised an alarm.
+    /// One bit per alarm kind, set while an operator's alarm is active.
     manual: AtomicU8,
 }
 

@@ -59,7 +59,7 @@ impl Backlog {
         self.replaced.notified().await;
     }
 
-    /// Tells the notifier that its copy of the history keeps memory that the store has freed without an entry.
+    /// Asks the notifier to refresh its copy of the history, which pins memory that the store freed between entries.
     pub(super) fn refresh(&self) {
         self.outdated.notify_one();
     }

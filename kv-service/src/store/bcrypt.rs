@@ -1,7 +1,7 @@
-//! The password hashes of etcd.
+//! etcd-compatible bcrypt password hashes.
 //!
-//! [`PasswordHash`] cannot get a field for the algorithm (ADR 0020). So from cluster version 3 on, 0 iterations mean
-//! bcrypt. The field `hash` then has the 23 bytes of bcrypt's result, followed by the cost.
+//! [`PasswordHash`] is a released type and cannot gain an algorithm field (ADR 0020). From cluster version 3 on,
+//! `iterations == 0` therefore means bcrypt, and `hash` holds bcrypt's 23 output bytes followed by the cost.
 
 use base64::Engine;
 use base64::alphabet::BCRYPT;
@@ -13,7 +13,7 @@ use subtle::ConstantTimeEq;
 pub(crate) const MAX_COST: u8 = 16;
 pub(crate) const MIN_COST: u8 = 4;
 
-/// The default of etcd.
+/// etcd's default cost.
 pub(crate) const USUAL_COST: u8 = 10;
 
 const RESULT_BYTES: usize = 23;

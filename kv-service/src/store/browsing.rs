@@ -1,4 +1,4 @@
-//! Reads for the key browser, `kvctl ls` and `kvctl history`. Each shows only keys that its user may read.
+//! The queries behind the key browser, `kvctl ls` and `kvctl history`. Results include only keys that the user may read.
 
 use kv_client::command::{AccessError, KeyRange, Keys as Selection, UserId, prefix_end};
 

@@ -9,7 +9,7 @@ use super::keys::{Draft, Horizon, Keep, Keys, Loading, Version};
 use super::state::State;
 use super::{Access, Lease, Loaded, VERSION_3};
 
-/// Clients of etcd store revisions as `i64`.
+/// etcd clients store revisions as `i64`.
 const MAX_REVISION: u64 = i64::MAX as u64;
 
 /// Takes the changes in the order in which they were made. Equal input gives equal stores.
@@ -22,14 +22,14 @@ pub(crate) struct Builder {
     last: u64,
 }
 
-/// Why a change does not fit into the history.
+/// Why an imported change is invalid.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BuildError {
     #[error("revision {found} follows revision {last} (expected ascending revisions without a gap)")]
     Order { found: u64, last: u64 },
     #[error("revision {revision} has a key of {found} bytes (expected 1 to {})", Limits::WIDE.key_bytes)]
     KeyLength { revision: u64, found: usize },
-    #[error("revision {revision} has a key with an impossible version or revision of creation")]
+    #[error("revision {revision} has a key with an invalid version or create revision")]
     Metadata { revision: u64 },
     #[error("revision {revision} deletes a key that does not exist")]
     KeyMissing { revision: u64 },
@@ -71,7 +71,7 @@ impl Builder {
         Ok(())
     }
 
-    /// Adds a lease that ends after `left_ms`. With 0, the lease has its full time to live.
+    /// Adds a lease that ends after `left_ms`. With 0, the lease has its full TTL.
     pub(crate) fn lease(&mut self, id: u64, ttl_ms: u64, left_ms: u64) {
         // The cluster time of the store starts at 0.
         self.state.keys.leases.add(Lease { id, ttl_ms, granted: 0, deadline: left_ms.saturating_mul(1000) });

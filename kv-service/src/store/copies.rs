@@ -1,36 +1,35 @@
-//! Counts the memory that long-lived copies of the store keep.
+//! Accounts for the memory that long-lived *copies* (copy-on-write clones) of the store pin.
 //!
-//! A copy shares all memory with the store until the store frees old versions of keys. So a copy keeps at most the freed
-//! versions that were current at one of the copied revisions, and at most its own size.
-//! The owners of copies keep the sum within what
-//! the memory has available. A copy is *large* from half of that, or from an eighth of the quota:
+//! A copy costs nothing until the store frees old key versions that the copy still references. It pins at most the freed
+//! versions that were current at one of its revisions, and never more than its own size. Each copy's owner must react when
+//! the pinned total is *large* (half the memory budget for copies, or an eighth of the quota) or exceeds that budget:
 //!
-//! | copy | if it is large | if the memory is not available |
+//! | owner | when large | when over budget |
 //! |---|---|---|
-//! | snapshot | is written without pauses | writes wait until the file is complete |
-//! | backup | moves to a file | the same, or the backup ends if the disk has no space for the file |
-//! | long range or event | | the call ends |
+//! | snapshot | is written without throttling | writes wait until the file is complete |
+//! | backup | spills to a file | spills to a file, or fails if the disk is too full |
+//! | large range read or watch event | | the request fails |
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The copies of one node's store.
+/// Tracks all copies of one node's store.
 #[derive(Debug)]
 pub(crate) struct Copies {
     /// The bytes that the store has freed since the start of the node.
     freed: AtomicU64,
-    /// The bytes that it has replaced or deleted, whether they are freed or still in the history.
+    /// The bytes that the store has replaced or deleted, whether freed or still in the history.
     changed: AtomicU64,
-    /// The part of `freed` that a copy may have had.
+    /// The part of `freed` that a copy may still pin.
     left: AtomicU64,
     /// The oldest and the newest revision of all copies, or 0.
     oldest: AtomicU64,
     newest: AtomicU64,
     /// The part of the quota for copies.
     share: AtomicU64,
-    /// What the memory allows, or `u64::MAX` if the node knows no limit. The share then takes its place.
+    /// The memory budget for copies, or `u64::MAX` without a memory limit, in which case `share` applies.
     available: AtomicU64,
     state: Mutex<State>,
 }
@@ -47,13 +46,13 @@ struct State {
 /// The value of `left` when a copy was made, and an id.
 type Key = (u64, u64);
 
-/// Counts a copy until it is dropped.
+/// Keeps a copy registered until this guard is dropped.
 #[derive(Debug)]
 pub(crate) struct Held {
     copies: Arc<Copies>,
     key: Key,
     revisions: [u64; 2],
-    /// The copy keeps at most the growth of `changed` beyond this value. It is 0 for a copy with history.
+    /// The copy pins at most `changed` minus this value. 0 for a copy with history.
     changed_before: u64,
     bytes: u64,
 }
@@ -119,7 +118,7 @@ impl Copies {
         self.freed.load(Relaxed)
     }
 
-    /// Counts a new copy of this size.
+    /// Registers a new copy of this size.
     pub(super) fn hold(self: &Arc<Self>, revisions: RangeInclusive<u64>, bytes: u64) -> Held {
         let revisions = [*revisions.start(), *revisions.end()];
         let mut state = self.state();
@@ -132,7 +131,7 @@ impl Copies {
         Held { copies: Arc::clone(self), key, revisions, changed_before, bytes }
     }
 
-    /// An upper bound of the bytes that only copies keep.
+    /// An upper bound on the bytes that copies pin.
     pub(crate) fn kept(&self) -> u64 {
         let state = self.state();
         state.all.first().map_or(0, |(oldest, _)| (self.left() - oldest).min(state.sum))
@@ -150,7 +149,7 @@ impl Held {
         self.exceeds(self.copies.limit().min(self.copies.share.load(Relaxed)) / 2)
     }
 
-    /// The same for all memory that is available.
+    /// Like [`is_large`](Self::is_large), but compares with the whole budget.
     pub(crate) fn is_too_large(&self) -> bool {
         self.exceeds(self.copies.limit())
     }

@@ -1,7 +1,7 @@
-//! Estimates how long a command takes, see [`StateMachine::cost`](raft_core::StateMachine::cost).
+//! Estimates how long a command takes, so that the node can move slow ones off the consensus thread. See
+//! [`StateMachine::cost`](raft_core::StateMachine::cost).
 //!
-//! Each key that a command visits costs 1. The values that it copies or compares cost extra. The
-//! estimate itself is fast, because it stops when it has reached its limit.
+//! Each visited key costs 1, and copying or comparing values costs extra. Estimating is cheap because it stops at a limit.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ const COMPARISONS_PER_COST: u64 = 64;
 /// The cost of removing a session with the maximum number of replies.
 const SESSION_COST: u64 = 8;
 
-/// A longer wide transaction counts as long without an estimate, because even parsing it can take long.
+/// A [wide transaction](Transaction::encode_wide) above this size always counts as slow, because even parsing it can be.
 const WIDE_BYTES: usize = 16 << 10;
 
 /// One batch opens fewer sessions, and grants fewer leases, than this.

@@ -4,7 +4,7 @@
 //! payload  envelope | with the flag WALL_TIME: milliseconds since 1970, u64 little-endian | command
 //! ```
 //! The envelope has the flag `WHOLE_RESULTS` from cluster version 2 on, and `WALL_TIME` from version 5 on. [`Envelope`]
-//! cannot get fields for them (ADR 0020), so this module sets and reads the flags.
+//! is a released type and cannot gain fields (ADR 0020), so this module sets and reads the flags.
 
 use kv_client::command::{Command, CommandError, ENVELOPE_BYTES, Envelope, Field};
 use raft_core::block::{EntryKind, EntryRef};
@@ -16,7 +16,7 @@ const FLAGS_AT: usize = 1;
 /// The client needs each range of a transaction in one piece, and accepts long results.
 const WHOLE_RESULTS: u8 = 1;
 
-/// The entry has the time at which the leader has proposed it. Only the continuous backup reads that time.
+/// The entry carries the wall-clock time of its proposal, which only the continuous backup reads.
 const WALL_TIME: u8 = 2;
 
 /// The longest part of a payload before its command.

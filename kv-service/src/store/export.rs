@@ -1,5 +1,5 @@
-//! Reads the versions of keys in the order of their revisions: for etcd's format of backups, for an undo, and for the
-//! limit of the history.
+//! Exports and imports key versions in revision order. Used for etcd-format backups, for undo, and to find large deletions
+//! when sizing the history.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -10,8 +10,8 @@ use super::keys::{Keys, Version, prefetch};
 use super::snapshot::{self, Records, Restored};
 use super::{KEY_BYTES, Keep, Loaded, RestoreError, Store};
 
-/// The lowest cluster version at which a node sends etcd's format. Programs of earlier versions would take such a
-/// file for a snapshot of etcd, and would restore it without the sessions and the jump of the revision.
+/// The lowest cluster version at which a node sends backups in etcd's format. Older binaries would mistake such a file for
+/// etcd's own snapshot, and restore it without sessions or a revision bump.
 const SENDS_ETCD_FORMAT: u32 = 4;
 
 /// A version of a key.
@@ -44,7 +44,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// A copy of the store that only gives out its data.
+/// A read-only copy of the store, prepared for export.
 pub(crate) struct Export {
     store: Store,
     base: Vec<Version>,
@@ -76,7 +76,7 @@ impl Export {
         snapshot::write(&self.store.state, out, |_| Ok((self.base.len() as u64, changes as u64)))
     }
 
-    /// Adds the time that the writing of this copy has taken to the metrics.
+    /// Records the duration of the export in the metrics.
     pub(crate) fn record_save(&self, time: Duration) {
         self.store.state.activity.saves.record(time);
     }
@@ -127,7 +127,7 @@ impl Store {
             .map(|change| Record::of(&change.new))
     }
 
-    /// The most by which the size of the keys and values has fallen within the history, as the quota counts it.
+    /// The largest drop in the size of the live data within the history, as the quota counts it.
     pub(crate) fn largest_fall(&self) -> u64 {
         let size = |version: &Version| match version.is_tombstone() {
             true => 0,

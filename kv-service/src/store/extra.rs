@@ -1,4 +1,5 @@
-//! The commands that [`Command`](kv_client::command::Command) cannot get (ADR 0020). Both share one space of kinds.
+//! The alarm commands. [`Command`](kv_client::command::Command) is a released enum and cannot gain variants (ADR 0020), so
+//! they are encoded here, with kind numbers that it does not use.
 //!
 //! ```text
 //! command   version u8 = 1 | kind u8 | body
@@ -35,7 +36,7 @@ impl ExtraCommand {
         alarm.encode(out);
     }
 
-    /// Returns `None` for all other bytes, which the decoder of `Command` then judges.
+    /// Returns `None` for anything else, which is left to `Command`'s decoder.
     pub(crate) fn parse(command: &[u8]) -> Option<Self> {
         let [VERSION, kind @ (RAISE_ALARM | CLEAR_ALARM), body @ ..] = command else { return None };
         let mut reader = Reader::new(body);

@@ -1,7 +1,8 @@
-//! What the store and the [memory](crate::memory) of its node tell each other.
+//! Connects the store to [memory control](crate::memory). The store publishes its size, the *footprint*, and receives a
+//! memory budget for applying entries.
 //!
-//! Invariant (no entry kills): the store [defers](raft_core::StateMachine::defers) an entry for which the node has no
-//! memory, and pauses the load of a snapshot in the same way. That changes when the store applies, and never what.
+//! Invariant (no entry kills): the store [defers](raft_core::StateMachine::defers) an entry that does not fit in memory,
+//! and likewise pauses while loading a snapshot. This affects when entries apply, never their result.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -26,7 +27,7 @@ const LOAD_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) struct Footprint {
     /// The keys, values and leases.
     pub(crate) live: u64,
-    /// The changes that are in memory, also the compacted ones.
+    /// The history, including compacted changes that are not freed yet.
     pub(crate) history: u64,
     /// The memory that a deletion of all keys adds until it is compacted.
     pub(crate) deletion: u64,
@@ -49,7 +50,7 @@ pub(crate) struct MemoryState {
     is_waiting: AtomicBool,
     /// The bytes that the store has read of the snapshot that it loads.
     loaded: AtomicU64,
-    /// The length of the long results for which clients of this node wait.
+    /// The total size of the large results that this node's clients are waiting for.
     awaited: AtomicUsize,
     /// Whether the store builds long results only up to that length.
     builds_only_awaited: AtomicBool,
@@ -106,7 +107,7 @@ impl MemoryState {
     }
 
     fn set_waiting(&self, is_waiting: bool) -> bool {
-        // The store asks for each entry, and a write would take the cache line from the other threads.
+        // This runs for every entry, and an unconditional write would invalidate other threads' cache lines.
         if self.is_waiting() != is_waiting {
             self.is_waiting.store(is_waiting, Relaxed);
         }
@@ -143,7 +144,7 @@ impl Drop for Awaited {
     }
 }
 
-/// A snapshot that yields its bytes only while the node has memory.
+/// A snapshot reader that blocks while the node is out of memory.
 pub(super) struct Paced<'a> {
     reader: &'a mut dyn Read,
     memory: &'a MemoryState,

@@ -1,4 +1,4 @@
-//! Reads the log entries and the snapshots of format 0. No program writes this format any more.
+//! Reads log entries and snapshots in format 0, a legacy format that is no longer written.
 //!
 //! ```text
 //! entry      version u8 = 1 | flags u8 = 0 | session u64 | sequence u64 | lowest unacknowledged u64
@@ -58,7 +58,7 @@ const HEADER_BYTES: usize = 24;
 const MAX_VALUE_BYTES: usize = 1 << 20;
 const MAX_SESSIONS: u64 = 10_000;
 
-/// An entry of format 0, expressed as a command of today.
+/// An entry of format 0, expressed as a current command.
 pub(crate) struct Entry<'a> {
     pub(crate) envelope: Envelope,
     pub(crate) command: Command<'a>,

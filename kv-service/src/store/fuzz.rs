@@ -1,4 +1,4 @@
-//! What the fuzz targets of the backups share: a sample log, and the check of a restored store.
+//! Helpers for the backup fuzz targets: sample logs, and a check for restored stores.
 
 use kv_client::command::{
     AccessChange, Comparison, Deadline, Delete, KeyRange, Keys, PasswordHash, Permission, Put, Query, ROOT,
@@ -12,7 +12,7 @@ use super::*;
 /// Checks that a node can load the snapshot of a store.
 pub(crate) fn check_snapshot(store: &Store) {
     let (mut snapshot, mut loaded) = (Vec::new(), Store::new());
-    store.freeze().write_to(&mut snapshot).expect("memory takes all bytes");
+    store.freeze().write_to(&mut snapshot).expect("writing to a Vec cannot fail");
     loaded.restore(&mut &snapshot[..]).expect("a node loads its own snapshot");
     assert_eq!(loaded.checkpoint(), store.checkpoint());
 }

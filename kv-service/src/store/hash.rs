@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_128;
 /// depend on the order of the records.
 ///
 /// Adding or removing a record requires only the hash of that record. The hash detects bugs and
-/// damaged data, but not data that was constructed to have the same hash.
+/// corruption, but not data that was constructed to have the same hash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HashSum(u128);
 

@@ -1,17 +1,17 @@
 //! Keeps a copy of the newest applied entries in memory, for the continuous backup.
 //!
-//! Each node with a target keeps a journal, so a new leader can continue where the old one has stopped. The journal
-//! drops its oldest entries when it is full, so a slow target delays neither an apply nor a compaction of the log.
+//! Every node with a backup target keeps this *journal*, so a new leader can continue where the old one stopped. A full
+//! journal drops its oldest entries, so a slow target never delays applying entries or compacting the log.
 //!
 //! ```text
 //! record  time of the apply in milliseconds since 1970, u64 little-endian | header, table and payload of a block
 //! ```
-//! The highest bit of the time marks a *late* record, whose entries can be much older. That is each record of a node that
-//! catches up after its start, and each one from cluster version 5 on, because those entries have their own times. The
-//! time 0 means that the clock was in doubt.
+//! The highest bit of the time marks a *late* record, whose entries may be much older than that time. The bit is set while a
+//! node catches up after startup, and always from cluster version 5 on, where entries carry their own timestamps. A time
+//! of 0 means that the clock was unreliable.
 //!
-//! Invariant (no secret): each secret for tokens is zero in the records, in the hash of a segment, and in
-//! [`Store::without_secret`]. So a reader of the backup cannot sign tokens for the running cluster.
+//! Invariant (no secret): the token-signing secret is zeroed in the records, in segment hashes and in
+//! [`Store::without_secret`], so access to the backup does not allow forging tokens for the running cluster.
 
 use std::collections::VecDeque;
 use std::error::Error;
@@ -26,7 +26,7 @@ use super::hash::HashSum;
 use super::{Access, State, Store, VERSION_5, other_command, record};
 use crate::store::wall_clock::WallClock;
 
-/// The usual memory of a journal. It determines for how long a target can be away without a gap in the backup.
+/// The default size limit of a journal, which determines how long a target outage can last without a gap in the backup.
 pub(crate) const MAX_JOURNAL_BYTES: usize = 64 << 20;
 
 /// A segment ends when it has this size. Its buffer is then at most 8 MiB long, unless one batch is longer than the rest.

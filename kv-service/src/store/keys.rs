@@ -1,5 +1,7 @@
-//! All keys: their current versions, sorted by the bytes of the keys, and the history since the
-//! last compaction.
+//! The MVCC key space: current versions sorted by key, tombstones, and the history since the last compaction. The [store's
+//! documentation](super) shows how they work together.
+//!
+//! A revision is *readable* if it is neither compacted nor in the future.
 
 mod browsing;
 mod compaction;

@@ -8,7 +8,7 @@ use super::keys::{Keep, Loading};
 use super::snapshot::{Records, Restored};
 use super::{Footprint, RestoreError, State, Stats, Store, format_0};
 
-/// The figures of a stored state with its whole history, whatever the load has kept.
+/// Statistics of a stored state and its full history, including what the load discarded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Summary {
     pub(crate) stats: Stats,

@@ -194,12 +194,12 @@ pub enum StoreError {
         /// The index of the entry that the caller passed.
         found: LogIndex,
     },
-    /// The entry contains a version, kind or flag that this program does not know.
+    /// The entry contains a version, kind or flag that this binary does not know.
     #[error("apply: entry {index}: {source}; this node cannot continue without applying it")]
     NewerCommand {
         /// The index of the entry.
         index: LogIndex,
-        /// The part of the entry that this program does not know.
+        /// The part of the entry that this binary does not know.
         source: CommandError,
     },
 }
@@ -259,7 +259,7 @@ impl Store {
         Self::with_state(self.state.clone()).with_activity(Arc::default())
     }
 
-    /// Counts this copy of the store while the result lives.
+    /// Accounts for the memory that this clone pins, until the guard is dropped.
     pub(crate) fn hold(&self) -> Held {
         self.state.activity.copies.hold(self.state.keys.revisions_in_memory(), self.state.keys.memory())
     }
@@ -274,7 +274,7 @@ impl Store {
         &self.state.access
     }
 
-    /// The users and roles that decide about a read. After a restart, they can be newer than the state.
+    /// The users and roles that authorize reads. After a restart, they can be newer than the applied state.
     pub(crate) fn access_for_reads(&self) -> &Arc<Access> {
         self.shared.newer_than(self.state.applied).unwrap_or(&self.state.access)
     }

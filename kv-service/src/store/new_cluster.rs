@@ -10,16 +10,16 @@ use super::alarms::Alarms;
 use super::transaction::{LongResults, MAX_WHOLE_BYTES, Rules};
 use super::{Access, Lease, MIN_SKIPPED, Store};
 
-/// The start of 2026. This program is younger, so a clock before it is wrong.
+/// The start of 2026. This code was written later, so a clock that shows an earlier time is wrong.
 pub(crate) const EARLIEST_MS: u64 = 1_767_225_600_000;
 
 fn system_us() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64)
 }
 
-/// With a fixed distance, two clusters from the same data would use the same numbers. So the new revision is the Unix time
-/// in microseconds. No cluster creates revisions that fast, so a later cluster starts after all revisions of an earlier one.
-/// Only a clock that is evidently wrong leaves a fixed distance.
+/// Returns the bump that raises `revision` to the Unix time in microseconds. With a fixed bump, two clusters restored from
+/// the same data would reuse revisions. No cluster creates a revision every microsecond, so a later cluster starts above
+/// all revisions of an earlier one. A fixed minimum applies only if the clock is evidently wrong.
 fn distance_to_clock(revision: u64, now_us: u64) -> u64 {
     let distance = now_us.saturating_sub(revision);
     let is_wrong = distance == 0 || now_us < EARLIEST_MS * 1000;
@@ -37,7 +37,7 @@ impl Store {
         }
     }
 
-    /// Replaces the users and roles by newer ones, whose entries are lost.
+    /// Installs newer users and roles, whose log entries were lost.
     pub(crate) fn replace_access(&mut self, access: Access) {
         self.state.set_access(access);
     }
@@ -45,7 +45,7 @@ impl Store {
     /// Prepares the store for a new cluster with this cluster version. The lost cluster may have used revisions
     /// and log indexes after those in the store, so both advance. Otherwise a watch would miss changes, and
     /// fencing tokens, lease ids and session ids would repeat. The whole history is removed, and the users must
-    /// log in again. `bump` is the operator's own distance for the revision.
+    /// log in again. `bump` is the operator's override for the revision increase.
     pub(crate) fn start_new_cluster(&mut self, cluster_version: u32, bump: Option<u64>) {
         let revision = self.state.keys.revision();
         let count = bump.unwrap_or_else(|| distance_to_clock(revision, system_us()));
@@ -75,7 +75,7 @@ impl Store {
         }
     }
 
-    /// Applies a command from the log of etcd, with the permissions of `user` if there is one.
+    /// Applies a command from etcd's WAL, with the permissions of `user` if given.
     pub(crate) fn replay(&mut self, user: Option<UserId>, command: &Command<'_>) -> Outcome {
         let state = &mut self.state;
         let rights = state.access.rights(user.unwrap_or(UserId::CLUSTER));

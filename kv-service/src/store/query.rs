@@ -1,4 +1,5 @@
-//! Reads the applied state.
+//! Point and range reads of the store, with paging and sorting. The `quick_` and `tiny_` variants give up on expensive
+//! queries, so that the caller can move them to another thread.
 
 use std::cell::Cell;
 use std::cmp::Ordering;

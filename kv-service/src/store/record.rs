@@ -12,13 +12,13 @@
 //!            | outcome (kv_client::command::Outcome) | results
 //!   5 put      a key with its value, at its `mod_revision`
 //!   6 delete   revision u64 | key
-//!   7 lease    id u64 | time to live u64 (ms) | index of the entry that granted it u64
+//!   7 lease    id u64 | TTL u64 (ms) | index of the entry that granted it u64
 //!            | deadline u64 (cluster time, µs, or 0)
 //!   8 access   the users and roles, encoded by postcard
 //!   9 replaced a key with its value, as it was before its first change in the history
 //! 255 end      keys u64 | changes u64 | leases u64 | sessions u64 | replies u64 | state hash u128
 //! ```
-//! All numbers are little-endian. The meaning of a kind or version never changes. Newer programs
+//! All numbers are little-endian. The meaning of a kind or version never changes. Newer releases
 //! can only add kinds and versions. The version of the header states the format of the whole snapshot
 //! or backup, so it increases with each new kind or version.
 

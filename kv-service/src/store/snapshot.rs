@@ -53,7 +53,7 @@ impl SnapshotView for View {
     }
 }
 
-/// Writes all records around those of the keys. `write_keys` returns the same counts as the function of that name.
+/// Writes a snapshot, leaving the key records to the callback, which returns the same counts as [`write_keys`].
 pub(super) fn write<W: Write>(
     state: &State,
     out: &mut W,
@@ -129,10 +129,10 @@ pub enum RestoreError {
         /// The error of the reader.
         source: io::Error,
     },
-    /// The record has a kind or version that this program does not know.
+    /// The record has a kind or version that this binary does not know.
     #[error(
         "snapshot record {number}: kind {kind} version {version} is unknown \
-         (written by a newer program; upgrade this one)"
+         (written by a newer release; upgrade this binary)"
     )]
     Newer {
         /// The number of the record, starting from 0.

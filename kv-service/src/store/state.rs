@@ -1,5 +1,5 @@
-//! The replicated state. A snapshot contains the whole state. The state hash covers the whole state
-//! except the history.
+//! The replicated state, and how each command changes it. A snapshot contains all of this state, and the state hash covers
+//! everything except the history.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use super::sessions::{Admission, Sessions};
 use super::transaction::{LongResults, MAX_WHOLE_BYTES, Rules};
 use super::{Activity, Applied, ExtraCommand, Lease, Stats, record, transaction};
 
-// A session stores no results that a node may leave unbuilt, so its replies are equal on all nodes.
+// Nodes may skip building large results. Sessions never cache results that large, so their replies match on all nodes.
 const _: () = assert!(KEPT_RESULT_BYTES < MAX_RESULT_BYTES);
 
 /// The state after the entry `applied`. A clone takes constant time.
@@ -48,7 +48,7 @@ impl State {
     /// Applies the entry `id`.
     ///
     /// # Errors
-    /// Fails if the entry contains a version, kind or flag that this program does not know. The
+    /// Fails if the entry contains a version, kind or flag that this binary does not know. The
     /// state is unchanged after such an error.
     pub(super) fn apply_command(
         &mut self,
@@ -184,7 +184,7 @@ impl State {
     }
 
     /// Returns the user whose sessions a request can use, or `None` if it can use all sessions.
-    /// While access control is disabled, ownership is not checked. Logins are optional then, so the
+    /// While authentication is disabled, ownership is not checked. Logins are optional then, so the
     /// same client can be logged in at one node and anonymous at another.
     fn owner(&self, user: UserId) -> Option<UserId> {
         self.access.is_enabled().then_some(user)

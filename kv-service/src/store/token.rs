@@ -1,4 +1,4 @@
-//! The tokens with which clients prove their login. A token is signed with a replicated secret.
+//! Authentication tokens. They are HMAC-signed with a replicated secret, so any node can verify them.
 
 use kv_client::command::{Secret, UserId};
 use kv_client::protocol::encode_head;

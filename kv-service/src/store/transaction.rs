@@ -1,18 +1,15 @@
-//! Runs transactions, each in three steps.
+//! Runs a transaction in three steps:
 //!
-//! 1. The first step, the plan, evaluates the comparisons of the transaction and of its nested
-//!    transactions, and lists the operations to run.
-//! 2. The second step, the check, finds operations that cannot succeed.
-//! 3. The third step makes the changes and encodes the results.
+//! 1. **Plan:** evaluate the comparisons, including nested ones, and list the operations to run.
+//! 2. **Check:** find operations that cannot succeed.
+//! 3. **Execute:** make the changes and encode the results.
 //!
-//! Invariant (all or nothing): only the third step changes the state, and this step cannot fail.
-//! The second step checks all operations against the state before the transaction. These checks
-//! stay valid in the third step, because a transaction changes each key at most once.
-//! Only the length of the results is unknown before the third step. If they can be too long, the
-//! transaction keeps a copy of the keys, which takes constant time, and returns to that copy.
+//! Invariant (all or nothing): only the third step changes the state. The checks against the earlier state stay valid during
+//! that step, because a transaction changes each key at most once. Only the size of the results is unknown in advance. If
+//! they might be too large, the transaction first clones the keys, in constant time, so that it can roll back.
 //!
-//! A wide transaction can change a key several times. So it always keeps the copy, and checks each write again
-//! directly before it.
+//! A *wide* transaction follows etcd's rules and can change a key several times. It therefore always keeps a clone, and
+//! checks each write again just before executing it.
 
 use kv_client::command::{
     Comparison, Delete, Keys as Selection, MAX_COPIED_BYTES, MAX_RESULT_BYTES, MAX_VALUE_BYTES, Operation,
@@ -51,7 +48,7 @@ pub(super) struct Rules<'a> {
     pub(super) is_wide: bool,
     /// Whether the cluster has at least version 3.
     pub(super) is_version_3: bool,
-    /// The transaction only counts longer results, and returns none. Its outcome does not depend on that.
+    /// Results above this size are measured but not built or returned. The effect of the transaction is the same.
     pub(super) built_bytes: usize,
     /// Returns false to stop a transaction that changes nothing.
     pub(super) is_wanted: &'a dyn Fn() -> bool,

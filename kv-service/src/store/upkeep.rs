@@ -1,4 +1,5 @@
-//! Changes where the store has its data in memory, and nothing that a client or a snapshot can see.
+//! Memory housekeeping for the store: preloading a snapshot, freeing compacted history, and defragmenting. None of it
+//! changes the replicated state.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 use super::keys::Relocation;
 use super::{Activity, State, Store, cost, read_state};
 
-/// The state of a snapshot, which was read before the store exists.
+/// A snapshot that was decoded at startup, before the store was created.
 #[derive(Clone, Debug)]
 pub(crate) struct Preloaded(pub(super) Box<State>);
 
@@ -23,7 +24,7 @@ impl Store {
         Self { preloaded, ..self }
     }
 
-    /// Makes a copy hold only the newest revision, so that it keeps nothing of what a compaction up to there frees.
+    /// Drops the history from a clone, so that the clone does not pin memory that a compaction frees.
     pub(crate) fn forget_history(&mut self) {
         self.state.skip_to(self.state.keys.revision());
     }

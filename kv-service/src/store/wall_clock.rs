@@ -1,8 +1,8 @@
-//! The date and time for the continuous backup, from a system clock that can be wrong.
+//! Wall-clock timestamps for the continuous backup, guarded against a wrong system clock.
 //!
-//! The node compares the system clock with two others: the elapsed time of its process, and the clock of the backup's
-//! target. While one of them contradicts the system clock, the node gives no time. A restore then fails for those
-//! seconds, instead of choosing a wrong state. A difference that lasts for [`ACCEPT_AFTER`] becomes the new normal.
+//! The node checks the system clock against its monotonic clock and against the backup target's clock. While either
+//! disagrees, the node issues no timestamps, so a point-in-time restore to those seconds fails instead of choosing the
+//! wrong state. A difference that persists for [`ACCEPT_AFTER`] is accepted.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +11,10 @@ use std::time::{Duration, UNIX_EPOCH};
 use raft_core::node::Clock;
 use raft_core::time::Time;
 
-/// Two clocks that differ by at most this count as equal. The clock of a bucket has whole seconds.
+/// Clocks within this tolerance count as equal. Object stores report only whole seconds.
 pub(crate) const TOLERANCE_MS: u64 = 2000;
 
-/// A larger change of the system clock against the elapsed time is a step.
+/// A *step* is a jump of the system clock by more than this, relative to the monotonic clock.
 const STEP_MS: u64 = 500;
 
 /// The time after which the node accepts a step, or a difference to the target.
@@ -37,12 +37,12 @@ pub(crate) struct WallClock {
 
 #[derive(Debug)]
 struct State {
-    /// The system clock minus the elapsed time, as the node has accepted it.
+    /// The accepted offset of the system clock from the monotonic clock.
     offset: i64,
-    /// Another offset that the system clock has now, and since when.
+    /// The offset after a step that is not accepted yet, and when the step happened.
     step: Option<(i64, Time)>,
     verdict: Verdict,
-    /// The last reading. A small correction of the system clock does not take it back.
+    /// The last timestamp issued, which keeps timestamps monotonic across small clock corrections.
     last_ms: u64,
 }
 
@@ -75,7 +75,7 @@ impl WallClock {
         Self { system, steady, state: Arc::new(Mutex::new(state)) }
     }
 
-    /// The reading of the system clock. It must decide nothing that cannot be taken back.
+    /// The raw system time. Never base an irreversible decision on it.
     pub(crate) fn unchecked_ms(&self) -> u64 {
         (self.system)()
     }
@@ -90,7 +90,7 @@ impl WallClock {
         Some(state.last_ms)
     }
 
-    /// Like [`now_ms`](Self::now_ms), but ignores a step that has not lasted yet.
+    /// Like [`now_ms`](Self::now_ms), but ignores a step that is not accepted yet.
     pub(crate) fn steady_ms(&self) -> Option<u64> {
         let (state, now) = self.read();
         state.accepted_ms(now)
@@ -106,8 +106,8 @@ impl WallClock {
         self.read().0.verdict == Verdict::Skewed
     }
 
-    /// Records whether the clock of the target agrees with the system clock. `is_known` states that a difference is
-    /// no news, because the clocks have differed before this process, or were never compared.
+    /// Records whether the target's clock agrees with the system clock. `is_known` means that a difference is no surprise:
+    /// the clocks already differed before this process started, or were never compared.
     pub(crate) fn compare(&self, agrees: bool, is_known: bool) {
         let (mut state, now) = self.read();
         match (state.step, agrees, state.verdict) {
@@ -120,7 +120,7 @@ impl WallClock {
             (None, true, _) => state.verdict = Verdict::Confirmed,
             (None, false, Verdict::Unchecked) if is_known => state.verdict = Verdict::Skewed,
             (None, false, Verdict::Unchecked) => state.verdict = Verdict::Contradicted { since: now },
-            // The system clock has not moved, so that of the target has.
+            // The system clock did not step, so the target's clock must have.
             (None, false, _) => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Reads the changes of keys that watches return to clients.
+//! Reads watch events from the history. Watches run on worker threads, so they read a [`Feed`], a cheap copy of the store.
 
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,8 +17,8 @@ const QUICK_CHANGES: usize = 1000;
 /// If none has changed since the watch's position, the read does not search the history.
 const QUICK_KEYS: usize = 100;
 
-/// The maximum size of the records in an answer, in bytes. The limit is small, because the answers
-/// to many watches can wait in memory for a client that does not read. An answer with only one
+/// The maximum size of the records in a response, in bytes. The limit is small, because the responses
+/// to many watches can wait in memory for a client that does not read. A response with only one
 /// change can be longer.
 const MAX_RECORD_BYTES: usize = 64 << 10;
 
@@ -43,7 +43,7 @@ pub struct Changed {
     pub next: Position,
 }
 
-/// Like [`Changed`], for a watch of etcd: each revision has all its changes in the order in which they were made.
+/// Like [`Changed`], for an etcd watch, which gets all changes of a revision in execution order.
 pub(crate) struct Events {
     /// The records in the format of [`ChangeRecord`].
     pub(crate) records: Vec<u8>,
@@ -123,8 +123,8 @@ impl Feed {
         (self.revision(), self.freed)
     }
 
-    /// Whether the feed has all changes after an earlier feed with this [`mark`](Self::mark), and only few have come and
-    /// gone. Matching the new changes, and dropping the earlier feed, is then quick.
+    /// Whether this feed continues an earlier feed's [`mark`](Self::mark) with few changes added or freed. If so, matching
+    /// the new changes and dropping the earlier feed are both cheap.
     pub(crate) fn is_close_to(&self, (revision, freed): (u64, u64)) -> bool {
         const FEW_CHANGES: usize = 32;
         const FEW_BYTES: u64 = 256 << 10;
@@ -133,7 +133,7 @@ impl Feed {
             && self.freed - freed <= FEW_BYTES
     }
 
-    /// Counts this copy of the store while the result lives.
+    /// Accounts for the memory that this feed pins, until the guard is dropped.
     pub(crate) fn hold(&self) -> Held {
         let history = self.keys.history_bytes() + self.keys.compacted_bytes();
         self.copies

@@ -1,21 +1,21 @@
-//! Lets the values of a large deletion stay in the history, beyond its size limit.
+//! Lets the history exceed its size limit for a while after a large deletion, so that the deletion can be undone.
 //!
-//! The *allowance* is the largest fall of the store's size in the recent past. It never exceeds what the store has held
-//! before, and writes and deletes that balance each other add nothing to it. The quota and full disks have priority.
+//! The extra space, the *allowance*, follows the largest recent drop (*fall*) in the size of the live data. It is bounded
+//! by what the store held before, and balanced writes and deletes add nothing. The quota and full disks override it.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// With the default limit of the history, an operator has this time to notice and undo a wrong deletion.
+/// How long deleted values stay under the default history limit: time for an operator to notice and undo a mistake.
 pub(crate) const UNDO_STAY: Duration = Duration::from_secs(3600);
 
-/// With an operator's own limit, the values stay only for this time. Otherwise, one large deletion would cause a
+/// How long they stay under an explicit history limit. Without this grace period, a large deletion would trigger a
 /// compaction that aborts all watches and scans.
 pub(crate) const WATCH_STAY: Duration = Duration::from_secs(30);
 
-/// The same after a compaction at the deletion, which keeps the changes of its own revision for the watches.
+/// How long they stay after a compaction at the deletion's revision, whose changes are still kept for watches.
 const COMPACTED_STAY: Duration = Duration::from_secs(10);
 
 /// The shortest time between two samples of a store that shrinks.
@@ -28,13 +28,13 @@ struct Sample {
     bytes: u64,
 }
 
-/// Each list has only the samples that are larger than all later ones.
+/// Two sliding-window maxima: each queue keeps only the samples that are larger than all later ones.
 #[derive(Debug)]
 pub(super) struct Deletions {
     stay: Duration,
     started_at: Instant,
     sizes: VecDeque<Sample>,
-    /// The distance of a later size from a sample in `sizes`, with the time and the revision of that sample.
+    /// How far the size later fell below a sample in `sizes`, with that sample's time and revision.
     falls: VecDeque<Sample>,
     inherited: Option<Sample>,
 }
@@ -66,13 +66,12 @@ impl Deletions {
         }
     }
 
-    /// Whether the history can have a deletion that should stay, and that this process has not seen.
+    /// Whether the history may contain a deletion from before startup that should still be kept.
     pub(super) fn may_inherit(&self) -> bool {
         self.stay == UNDO_STAY && self.inherited.is_none() && self.started_at.elapsed() < self.stay
     }
 
-    /// Takes over a fall from before the start of this process. Its time is unknown, so it counts from that start.
-    /// The fall has happened at `revision` or earlier.
+    /// Records a fall from before startup, at or before `revision`. Its time is unknown, so it counts from startup.
     pub(super) const fn inherit(&mut self, fall: u64, revision: u64) {
         self.inherited = Some(Sample { at: self.started_at, revision, bytes: fall });
     }

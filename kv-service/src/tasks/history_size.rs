@@ -4,10 +4,11 @@
 //! |---|---|
 //! | `--history-size` | grows by the deleted values, for an hour by default |
 //! | three eighths of the memory that live data leaves free | grows by the deleted values for an hour |
-//! | seven eighths of what live data leaves of the quota and the memory | stays |
+//! | seven eighths of the quota or memory that live data leaves free | unchanged |
 //!
-//! The rest of the memory is for bursts of lists, watches and connections. With three eighths, a node with few keys also
-//! restarts in two thirds of its limit, a tool can load a second copy beside it, and 1 GiB holds the default history.
+//! The remaining memory absorbs bursts of range reads, watches and connections. Three eighths is small enough that a node
+//! with few keys can restart in two thirds of its limit, or share its container with a tool that loads a second copy. It is
+//! large enough that the default history fits in 1 GiB.
 
 use std::time::Duration;
 
@@ -17,11 +18,11 @@ use super::deletions::{Deletions, UNDO_STAY};
 use super::retention::{Limits, live_bytes};
 use crate::store::Stats;
 
-/// After a compaction, the history still exceeds the 16 MiB of writes that can be in flight, so a prompt watch gets them.
-/// The smallest nodes give it only half of their capacity.
+/// The minimum memory for history, capped at half the capacity of very small nodes. Even after a compaction, it exceeds the
+/// 16 MiB of writes that can be in flight, so a watch that keeps up misses nothing.
 const MIN_SHARE_BYTES: u64 = 24 << 20;
 
-/// The time between two log lines that say that memory decides the retention.
+/// How often to log that memory limits the history.
 const REMINDER: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct HistorySize {
@@ -87,7 +88,7 @@ impl HistorySize {
         limits.history_bytes.saturating_add(self.beyond_setting.allowance(self.now)).min(seven_eighths(free))
     }
 
-    /// The size that the store should not exceed before the next measurement. A restart passes through its largest size.
+    /// The size that the store should not exceed before the next measurement. Peaks matter, because a restart replays them.
     pub(super) fn tolerated(&self, stats: &Stats) -> u64 {
         live_bytes(stats) + self.by_memory(stats) / 7 * 8
     }
@@ -104,7 +105,7 @@ impl HistorySize {
             self.remind_at = self.now + REMINDER;
             tracing::info!(
                 "memory limits the history to {} MiB, although the settings allow {} MiB: give the members more memory \
-                 to retain more",
+                 to retain more history",
                 allowed >> 20,
                 by_settings >> 20
             );

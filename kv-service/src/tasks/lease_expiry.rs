@@ -135,7 +135,7 @@ impl LeaseTimes {
             if !fits && parts::shrink(&node, &clock, term, &command).await.is_none() {
                 sleep(TICK).await;
             } else if let Err(error) = clock.propose(&node, term, &command).await {
-                tracing::debug!(%error, "cannot end leases yet; retrying");
+                tracing::debug!(%error, "cannot expire leases yet; retrying");
                 sleep(TICK).await;
             } else if matches!(&command, Command::SetDeadlines { deadlines, .. } if deadlines.len() == times::RECORDED_AT_ONCE)
             {
@@ -145,8 +145,8 @@ impl LeaseTimes {
     }
 }
 
-/// Waits until the node has applied what is committed now. If that takes long, some renewals have waited too. They
-/// then get one more tick before the leader ends a lease.
+/// Waits until everything committed so far is applied. If that was slow, renewals were delayed too, so they get one more
+/// tick before the leader expires a lease.
 async fn wait_for_long_entries(node: &NodeHandle<Store>) {
     let Some(status) = node.status().await else { return };
     let began = Instant::now();

@@ -1,6 +1,7 @@
-//! The background loops that need only the node and its store. The service reads the state that they maintain.
+//! Background tasks: cluster time, lease expiry, watch notification and history retention. They depend only on the node and
+//! its store, and the service reads the state that they maintain.
 //!
-//! The loops that send requests are in `service`: `removal`, `upgrade` and `divergence`.
+//! Tasks that send requests live in `service`: `removal`, `upgrade` and `divergence`.
 
 pub mod clock;
 pub(crate) mod deletions;

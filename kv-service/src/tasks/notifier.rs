@@ -44,7 +44,7 @@ const IDLE: Duration = Duration::from_secs(5);
 /// The pause before the next attempt to read the store, after a read has failed.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The most watches that the consensus thread matches itself.
+/// The maximum number of watches that the consensus thread matches itself.
 const FEW_WATCHES: u64 = 1024;
 
 /// The registered watches of a node. Clones share the same data.
@@ -253,7 +253,7 @@ impl Notifier {
         }
     }
 
-    /// Releases the history of a store that loads a snapshot. The node has no memory for both.
+    /// Drops the old history while the store loads a snapshot, because both may not fit in memory.
     async fn release(self) {
         let _feed = self.0.feed.write().await.take();
     }

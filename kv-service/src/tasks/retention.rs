@@ -1,13 +1,11 @@
-//! Keeps the history (old versions of keys), the sessions and the size of the store within their limits.
+//! Keeps the history (old versions of keys), the sessions and the store's size within their limits.
 //!
-//! The leader removes old history with a command, so that all nodes remove the same revisions.
-//! While the cluster is low on disk space, the leader keeps at most 2 MiB of history. This makes
-//! the snapshots smaller, because they include the history.
+//! The leader compacts through the log, so that all nodes discard the same revisions. It compacts sooner if the voters are
+//! short of memory (see the module `history_size`). While the cluster is low on disk space, it keeps at most 2 MiB of
+//! history, which makes snapshots smaller.
 //!
-//! The history also yields to the memory of the voters: see the module `history_size`.
-//! If the keys and their history reach the quota despite these compactions, the leader refuses
-//! writes that can make the store larger. The leader still accepts deletes, and removes the history
-//! of the deleted keys. So deletes are enough to make room in the store again.
+//! If the store reaches its quota despite compaction, the leader refuses writes that could grow it. The leader still
+//! accepts deletes and compacts the deleted keys' history, so deleting is enough to free space.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,13 +29,13 @@ use crate::store::{KEY_BYTES, Stats, Store};
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 
-/// No store grows faster. So the next measurement comes before the store can exceed its quota by much.
+/// An upper bound on the store's growth rate, used to schedule the next measurement before it can far exceed its quota.
 const MAX_BYTES_PER_MICROSECOND: u64 = 500;
 
 /// From this size on, an idle store frees its compacted revisions without pauses.
 const MUCH_COMPACTED_BYTES: u64 = 16 << 20;
 
-/// The share of the copies of the store in a small quota.
+/// The minimum memory budget for copies of the store, however small the quota.
 const MIN_COPY_BYTES: u64 = 16 << 20;
 
 /// The time between two compactions by number of revisions, as in etcd. With shorter pauses, a small number would abort
@@ -52,8 +50,7 @@ const MARK_EVERY: Duration = Duration::from_secs(1);
 /// cancel every watch that has not yet received the newest revision.
 const KEPT_ON_FULL_DISKS: u64 = 2 << 20;
 
-/// The time without a request after which a session ends. This time is longer than the time limit
-/// of any request.
+/// The idle timeout of a session, which is longer than any request timeout.
 const SESSION_IDLE: Duration = Duration::from_secs(3600);
 
 /// The time between two searches for idle sessions.
@@ -81,7 +78,7 @@ impl Limits {
 pub(crate) struct Quota {
     bytes: Arc<AtomicU64>,
     is_reached: Arc<AtomicBool>,
-    /// The last term in which this node has led, and has measured the store with all entries of earlier terms.
+    /// The last term in which this node, as leader, measured the store after applying all entries of earlier terms.
     measured_in: Arc<AtomicU64>,
 }
 
@@ -279,7 +276,7 @@ impl History {
         }
     }
 
-    /// Whether the store is full. The history alone refuses no write while compactions keep removing it.
+    /// Whether the store is full. History alone does not make it full while compaction is making progress.
     fn reaches(&mut self, quota: u64, stats: &Stats) -> bool {
         let exceeds = used_bytes(stats) >= quota;
         let is_stuck = exceeds && self.exceeded_from == Some(stats.oldest_revision);

@@ -1,4 +1,4 @@
-//! The threads that work for clients, beside the consensus thread.
+//! Spawns tasks on the worker threads, which serve clients so that the consensus thread stays responsive.
 
 use std::pin::Pin;
 
@@ -13,8 +13,7 @@ pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn::<Task>(Box::pin(task));
 }
 
-/// Starts tasks on the workers. The default has no threads, and uses the runtime of the caller, as the simulation
-/// needs it.
+/// A handle to the worker threads. The default has none and uses the caller's runtime, as the simulation requires.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workers {
     runtime: Option<Handle>,

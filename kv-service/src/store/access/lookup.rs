@@ -1,4 +1,4 @@
-//! What the API and the snapshots of etcd need to know about the users and roles.
+//! Looks up users and roles by name, for the etcd API and for etcd-format snapshots.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
-//! The users and roles of a restored cluster.
+//! Loads users and roles into a restored cluster.
 //!
-//! All members must restore the same state, so none of them can choose a random secret for the tokens. A secret that
-//! is derived from the file would let each reader of the file sign tokens. So a restored cluster has no secret until
-//! its first leader proposes one, with `AccessChange::Enable`.
+//! A restored cluster starts without a secret for signing tokens. All members must restore identical state, which rules out
+//! a random secret, and one derived from the backup would let anyone who has the file forge tokens. The first leader
+//! therefore proposes a secret with `AccessChange::Enable`.
 
 use kv_client::command::{PasswordHash, Permission, UserId};
 
@@ -26,13 +26,13 @@ impl Access {
         self.users.values().filter_map(|user| user.password.as_ref())
     }
 
-    /// Adds a user of etcd. The ids count from 1.
+    /// Adds a user imported from etcd. Ids start at 1.
     pub(crate) fn load_user(&mut self, name: &str, password: Option<PasswordHash>, roles: Vec<String>) {
         let user = User { name: name.to_owned(), password, roles: roles.into_iter().collect() };
         self.users.insert(UserId(self.users.len() as u64 + 1), user);
     }
 
-    /// Adds a role of etcd. Several permissions for the same range add up.
+    /// Adds a role imported from etcd, merging permissions for the same range.
     pub(crate) fn load_role(&mut self, name: &str, mut permissions: Vec<Permission>) {
         permissions.sort_by(|left, right| (&left.start, &left.end).cmp(&(&right.start, &right.end)));
         permissions.dedup_by(|later, kept| {

@@ -1,7 +1,7 @@
-//! Publishes the users and roles for other threads.
+//! Publishes the RBAC *rules* (users and roles) to other threads.
 //!
-//! Invariant (rules never go back): a node saves new rules before it uses them. After a restart, the saved rules
-//! hold until the node has applied their entry again.
+//! Invariant (rules never go back): a node persists new rules before it enforces them. After a restart, the saved rules
+//! stay in force until log replay reaches their entry, so replay never revives a revoked permission.
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
@@ -17,13 +17,13 @@ use super::Access;
 #[derive(Clone, Default)]
 pub struct SharedAccess(Arc<AssertUnwindSafe<Published>>);
 
-/// Makes the rules after an entry durable.
+/// Persists the rules as of a log entry.
 type Save = Box<dyn Fn(LogIndex, &Access) + Send + Sync>;
 
 #[derive(Default)]
 struct Published {
     current: watch::Sender<Arc<Access>>,
-    /// The rules that the last run of the node has saved, with their entry.
+    /// The rules saved before the restart, with their log index.
     saved: Option<(LogIndex, Arc<Access>)>,
     save: Option<Save>,
 }
@@ -60,7 +60,7 @@ impl SharedAccess {
         self.0.saved.as_ref().filter(|(index, _)| applied < *index).map(|(_, access)| access)
     }
 
-    /// Whether the saved rules end with this entry.
+    /// Whether the rules were saved at this log index.
     pub(in crate::store) fn was_saved_at(&self, applied: LogIndex) -> bool {
         self.0.saved.as_ref().is_some_and(|(index, _)| applied == *index)
     }

@@ -1,7 +1,7 @@
-//! Lists one level of the keys, and the recent changes of a key or a prefix.
+//! Lists keys like a directory, one `/`-separated level at a time, and lists the recent changes of a key or prefix.
 //!
-//! Invariant (bounded): the work of a page depends on its limit, and only logarithmically on the numbers of keys and
-//! changes. `ranges` are the sorted, disjoint ranges that the user may read, and no result depends on another key.
+//! Invariant (bounded): the cost of a page depends on its limit, and only logarithmically on the numbers of keys and
+//! changes. Throughout, `ranges` are the sorted, disjoint ranges that the user may read; other keys never affect a result.
 
 use bytes::Bytes;
 use kv_client::command::{KeyMeta, KeyRange, prefix_end};
@@ -14,7 +14,7 @@ const PAGE_KEY_BYTES: usize = 64 << 10;
 /// A page of changes ends after this many searches and visited changes, even if it has found nothing.
 const PAGE_STEPS: usize = 50_000;
 
-/// The kind of a larger revision is that of its first changes.
+/// Only this many changes of a revision are inspected to tell whether it has puts or deletions.
 const INSPECTED_CHANGES: usize = 10_000;
 
 /// A revision lists at most this many of its keys.
@@ -23,7 +23,7 @@ const LISTED_CHANGES: usize = 5;
 /// With at most this many keys, their last change is quicker to find than by a search of the history.
 const FEW_KEYS: usize = 1000;
 
-/// A key, or all keys that continue with the same name and a slash.
+/// A key, or a directory: all keys that share a prefix up to the next slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LevelEntry {
     Directory { prefix: Vec<u8>, keys: u64 },
@@ -33,7 +33,7 @@ pub(crate) enum LevelEntry {
 #[derive(Debug, Default)]
 pub(crate) struct Level {
     pub(crate) entries: Vec<LevelEntry>,
-    /// The keys of all pages.
+    /// The number of keys across all pages.
     pub(crate) keys: u64,
     /// The first key of the next page.
     pub(crate) next: Option<Vec<u8>>,
@@ -48,7 +48,7 @@ pub(crate) struct Revision {
     pub(crate) has_deletions: bool,
     /// The first changed keys, with their new values.
     pub(crate) listed: Vec<(Vec<u8>, Option<Bytes>)>,
-    /// The bytes with which all changed keys start.
+    /// The common prefix of all changed keys.
     pub(crate) common: Vec<u8>,
 }
 

@@ -1,11 +1,10 @@
 //! Compacts the history, and decides which revisions clients can still read and watch.
 //!
-//! A compaction at revision N refuses reads before N. As in etcd, a watch from N still gets the changes of
-//! N. So the *history* of changes starts after N - 1, one revision before the oldest readable one.
+//! After a compaction at revision N, reads before N fail. As in etcd, a watch from N still gets the changes of N, so the
+//! history keeps everything after N - 1. Cluster version 1 discards the changes of N too.
 //!
-//! A watch from an earlier revision may have missed nothing. If the compacted revisions from its start on
-//! have deleted no key, each of their changes shows in the revision of a key that still exists. So a watch
-//! whose keys are all older than its start can continue.
+//! After an automatic compaction, an older watch may continue if it provably missed nothing. That is the case if no
+//! compacted revision since the watch's start deleted a key, and all watched keys were last modified before that start.
 
 use kv_client::command::KeyRange;
 

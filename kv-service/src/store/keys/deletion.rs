@@ -1,4 +1,4 @@
-//! Deletes ranges, and the keys of leases. Many keys are deleted in groups that fit into the processor's cache.
+//! Bulk deletion of a range or of a lease's keys. Large deletions proceed in groups that fit in the CPU cache.
 
 use std::iter;
 
@@ -12,8 +12,8 @@ const FEW: usize = 32;
 /// The number of keys in a group.
 const GROUP: usize = 512;
 
-/// A deletion of this many keys gets no links in the history. The history has room for few such deletions, so a
-/// search can cross them one by one.
+/// A deletion of this many keys gets no skip links in the history. Few such deletions fit in the history, so a search can
+/// step through them one by one.
 const UNLINKED: usize = 1 << 14;
 
 impl Keys {

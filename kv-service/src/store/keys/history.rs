@@ -1,4 +1,5 @@
-//! The history: the changes of each revision since the last compaction.
+//! The MVCC history: a queue of all key changes since the last compaction. Watches read it forwards, and reads at an old
+//! revision search it backwards. A *position* is an index into the queue.
 
 mod lookup;
 mod order;
@@ -23,7 +24,7 @@ pub(super) const NOWHERE: u64 = 0;
 const LINKED_AT_ONCE: u64 = AT_ONCE as u64;
 
 /// A change gets no `earlier` link if the previous change of its key is more than this many revisions old.
-/// Reading such an old change misses the processor's cache. A key has at most one such gap in this many
+/// Reading such an old change misses the CPU cache. A key has at most one such gap in this many
 /// revisions, so a search can cross the gaps one by one.
 const MAX_LINKED_GAP: u64 = 1 << 16;
 
@@ -71,7 +72,7 @@ pub(in crate::store) struct Change {
     /// The key has 2^`level` - 1 changes after `earlier`, up to and including this change. 0 until `link` has
     /// processed the change, and after a long gap.
     level: u8,
-    /// At the n-th position of a revision: the distance to the change that was made as the n-th.
+    /// Records execution order: in a revision's n-th slot, the offset to the change that was made n-th.
     to_nth: i32,
     /// Whether the same revision has an earlier change of the key.
     pub(in crate::store) is_repeated: bool,
@@ -219,8 +220,8 @@ impl History {
     /// Computes the `earlier` links of new changes. Searches are correct without these links, but skip
     /// nothing.
     fn link(&mut self, positions: Range<u64>) {
-        // The older changes are rarely in the processor's cache. Reading them in separate short loops lets
-        // the processor overlap the cache misses.
+        // The older changes are rarely in the CPU cache. Reading them in separate short loops lets
+        // the CPU overlap the cache misses.
         let revisions = positions.clone().filter_map(|position| self.get(position)?.recent_previous());
         self.ends.prefetch(revisions, |end| end.position);
         let previous: ArrayVec<_, AT_ONCE> =
@@ -307,8 +308,8 @@ impl History {
         mut released: impl FnMut(Change),
     ) -> (u64, u64) {
         let positions = (self.changes.start()..self.end_of(self.oldest)).take(max);
-        // The versions are rarely in the processor's cache. Summing their sizes in a separate pass
-        // lets the processor overlap the cache misses.
+        // The versions are rarely in the CPU cache. Summing their sizes in a separate pass
+        // lets the CPU overlap the cache misses.
         let changes = positions.clone().filter_map(|position| self.get(position));
         let bytes = changes.fold((0, 0), |(all, old), change| {
             let created = change.old.as_ref().unwrap_or(&change.new).revision();
@@ -395,7 +396,7 @@ impl Change {
     }
 
     /// Returns the replaced version, if the key already had this version at `revision`. The call does not
-    /// access the version's memory, which may be outside the processor's cache.
+    /// access the version's memory, which may be outside the CPU cache.
     pub(in crate::store) fn old_since(&self, revision: u64) -> Option<&Version> {
         self.old.as_ref().filter(|_| self.previous <= revision)
     }

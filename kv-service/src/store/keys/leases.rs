@@ -23,12 +23,12 @@ const JOURNAL_LENGTH: u64 = 1 << 17;
 pub struct Lease {
     /// The id of the lease. After the end of the lease, a new lease can have the same id.
     pub id: u64,
-    /// The time to live in milliseconds.
+    /// The TTL in milliseconds.
     pub ttl_ms: u64,
     /// The index of the entry that granted the lease.
     pub granted: u64,
     /// The cluster time at which the lease ends, in microseconds, or 0 if no deadline is recorded.
-    /// The leader records a deadline when half of the time to live has passed without a renewal.
+    /// The leader records a deadline when half of the TTL has passed without a renewal.
     pub deadline: u64,
 }
 

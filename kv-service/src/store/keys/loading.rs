@@ -1,7 +1,7 @@
-//! Drops what an offline command does not need while it loads a stored history.
+//! Saves memory in offline commands by discarding history or values while a snapshot or backup loads.
 //!
-//! A running node always keeps [`Everything`](Keep::Everything): transactions can read old revisions, so only a
-//! committed compaction may remove one.
+//! A running node always keeps [`Everything`](Keep::Everything): transactions can read old revisions, so only a committed
+//! compaction may remove a revision.
 
 use kv_client::command::KeyValue;
 
@@ -18,18 +18,18 @@ pub(crate) enum Keep {
     Everything,
     /// The store as it would be after a compaction at its newest revision.
     NewestRevision,
-    /// Only the figures. Until the load ends, each key has a digest in the place of its value.
+    /// Only statistics. During the load, each value is replaced by a digest.
     Summary,
 }
 
-/// Follows one load.
+/// The state of a load in progress.
 pub(in crate::store) struct Loading {
     pub(in crate::store) keep: Keep,
     digest: Digest,
     /// The last revision that the following sums include.
     counted: u64,
     history_bytes: u64,
-    /// The distance of the live data from its largest size so far.
+    /// How far the size of the live data is below its peak so far.
     pub(in crate::store) below_peak: u64,
 }
 
@@ -38,7 +38,7 @@ impl Loading {
         Self { keep, digest: [0; _], counted: 0, history_bytes: 0, below_peak: 0 }
     }
 
-    /// Returns what the keys get in the place of `pair`.
+    /// Returns `pair` as it should be stored: with a digest for its value under [`Keep::Summary`].
     pub(in crate::store) fn reduce<'a>(&'a mut self, pair: KeyValue<'a>) -> KeyValue<'a> {
         if self.keep != Keep::Summary {
             return pair;
@@ -82,13 +82,15 @@ impl Loading {
         keys.release(usize::MAX, 0..=0);
     }
 
-    /// Gives the keys the hash and the size of their real values. Returns the size of the whole history.
+    /// Corrects the hash and size in `keys` to those of the real values. Returns the size of the whole history.
     pub(in crate::store) fn finish(&self, keys: &mut Keys) -> u64 {
         if self.keep == Keep::Summary {
             let mut sum = HashSum::default();
             let mut bytes = 0;
             for version in keys.current() {
-                sum.add_hash(u128::from_le_bytes(*version.value().first_chunk().expect("it is a digest")));
+                sum.add_hash(u128::from_le_bytes(
+                    *version.value().first_chunk().expect("values are digests"),
+                ));
                 bytes += (version.key().len() + self.value_bytes(version)) as u64;
             }
             keys.sum = sum;

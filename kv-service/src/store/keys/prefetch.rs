@@ -1,11 +1,11 @@
-//! Loads data into the processor's cache before the store needs it. Prefetching changes no result.
+//! Loads data into the CPU cache before the store needs it. Prefetching changes no result.
 //!
 //! In a large store, a put waits for about ten cache misses, and each miss depends on the previous
 //! one. Even a small store has misses, because its versions are scattered in memory.
 //! The misses of different keys are independent. So this module performs each step of the lookup
-//! for many keys in one short loop, which lets the processor overlap their misses.
+//! for many keys in one short loop, which lets the CPU overlap their misses.
 //!
-//! The module uses ordinary loads, not prefetch instructions. The processor also stalls at those
+//! The module uses ordinary loads, not prefetch instructions. The CPU also stalls at those
 //! instructions, and puts are not clearly faster with them.
 
 use std::hint::black_box;
@@ -20,7 +20,7 @@ pub(in crate::store) const AT_ONCE: usize = 32;
 /// The number of bytes in a cache line.
 const LINE_BYTES: usize = 64;
 
-/// The number of prefetched cache lines of a value. The processor itself prefetches the rest of a long value.
+/// The number of prefetched cache lines of a value. The CPU itself prefetches the rest of a long value.
 const VALUE_LINES: usize = 6;
 
 /// Consumes the iterator and discards the numbers. Computing them loads their source data into the cache.

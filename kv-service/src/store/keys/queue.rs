@@ -1,4 +1,5 @@
-//! A queue whose clones share their memory.
+//! A copy-on-write queue with constant-time clones and random access. It holds the history and the journal of lease
+//! changes.
 
 use std::collections::VecDeque;
 use std::{array, mem};
@@ -52,7 +53,7 @@ impl<T: Clone + Default> Queue<T> {
         Some(&self.roots[root].as_ref()?[branch].as_ref()?[leaf].as_ref()?[slot])
     }
 
-    /// Loads at most [`AT_ONCE`] items into the processor's cache. `field` reads a field of an item.
+    /// Loads at most [`AT_ONCE`] items into the CPU cache. `field` reads a field of an item.
     pub(super) fn prefetch(&self, positions: impl Iterator<Item = u64>, field: impl Fn(&T) -> u64) {
         // The addresses are computed first, so that the loop with the cache misses is as short as possible.
         let items: ArrayVec<_, AT_ONCE> =

@@ -1,8 +1,8 @@
-//! Moves versions out of the sparse pages of the allocator, so that the system gets these pages back.
+//! Defragments the heap by moving key versions out of sparsely used allocator pages.
 //!
-//! The allocator puts blocks of one size into a page, and returns only empty pages. So one value that stays can keep a
-//! whole page. A plan lists the versions of all sparse pages, page by page. The allocator puts their copies into the
-//! gaps of other pages, and the plan then leaves those pages alone.
+//! The allocator groups blocks of one size into pages and returns only empty pages to the kernel, so a single surviving
+//! value can pin a whole page. A [`Relocation`] plan lists the versions in sparse pages, page by page. Reallocating them
+//! fills the gaps in other pages, which the plan then skips.
 
 use foldhash::{HashMap, HashSet};
 
@@ -15,7 +15,7 @@ const PAGES: [PageKind; 2] = [
     PageKind { largest_block: 80 << 10, bytes: 512 << 10 },
 ];
 
-/// The work of one step, for which the consensus thread has time.
+/// Limits that keep each step short enough for the consensus thread.
 const VERSIONS_PER_STEP: usize = 512;
 const BYTES_PER_STEP: usize = 1 << 20;
 

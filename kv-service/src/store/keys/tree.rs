@@ -77,7 +77,7 @@ impl<T: Keyed> Tree<T> {
         }
     }
 
-    /// Loads the paths to at most [`AT_ONCE`] keys into the processor's cache, one level of the
+    /// Loads the paths to at most [`AT_ONCE`] keys into the CPU cache, one level of the
     /// tree after the other. Returns a guess of each key's version. A guess can be wrong, because
     /// the search compares only a few bytes of each key.
     pub(super) fn prefetch(&self, keys: &[&[u8]]) -> ArrayVec<&T, AT_ONCE> {

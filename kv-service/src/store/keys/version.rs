@@ -1,4 +1,4 @@
-//! One version of a key.
+//! The in-memory layout of a *version*: a key's value and metadata as written at one revision.
 
 use bytes::Bytes;
 use kv_client::command::{KeyMeta, KeyValue};

@@ -1,4 +1,4 @@
-//! Tests that the memory of a node changes when the store applies and what it builds, and never its state.
+//! Tests that a memory shortage can delay entries and omit results, but never changes the replicated state.
 
 use std::sync::Arc;
 

@@ -161,7 +161,7 @@ fn the_error_for_an_unknown_record_contains_its_kind() {
     assert!(matches!(error, RestoreError::Newer { number: 1, kind: 2, version: 2 }));
     assert_eq!(
         error.to_string(),
-        "snapshot record 1: kind 2 version 2 is unknown (written by a newer program; upgrade this one)"
+        "snapshot record 1: kind 2 version 2 is unknown (written by a newer release; upgrade this binary)"
     );
 }
 

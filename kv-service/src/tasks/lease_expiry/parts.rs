@@ -1,6 +1,6 @@
-//! Deletes the keys of expired leases in several revisions, if the node has no memory to delete them in one.
+//! Deletes the keys of an expired lease over several revisions when there is too little memory to do so atomically.
 //!
-//! A node keeps a reserve for deleting all keys. So this happens only after its limit has fallen.
+//! A node reserves enough memory to delete all keys, so this happens only after its memory limit was lowered.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use crate::store::Store;
 use crate::tasks::clock::ClusterClock;
 
-/// A shortage that ends within this time must not divide an expiry.
+/// How long to wait for memory before splitting an expiry.
 const SPLIT_AFTER: Duration = Duration::from_secs(2);
 
 /// The pause before each part, in which the leader compacts the earlier ones.
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(2);
 const KEYS_PER_PART: usize = 500;
 const BYTES_PER_PART: usize = 64 << 10;
 
-/// Returns when the rest of `expiry` fits, or `None` if this node no longer leads.
+/// Deletes keys until the rest of `expiry` fits in memory. Returns `None` if this node loses leadership.
 pub(super) async fn shrink(
     node: &NodeHandle<Store>,
     clock: &ClusterClock,
@@ -40,7 +40,7 @@ pub(super) async fn shrink(
         }
         if began.elapsed() >= SPLIT_AFTER {
             if !std::mem::replace(&mut has_warned, true) {
-                tracing::warn!("memory is short, so the keys of an expired lease end in several revisions");
+                tracing::warn!("low on memory: deleting the keys of an expired lease in several revisions");
             }
             clock.propose_encoded(node, term, part).await.ok()?;
         }

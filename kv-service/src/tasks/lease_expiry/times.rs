@@ -1,14 +1,14 @@
 //! The rules for lease expiry. The leader tracks the expiry times in its memory, so most renewals
 //! need no log entry.
 //!
-//! Invariant (no early end): a lease never ends before its time to live has passed since its last
+//! Invariant (no early end): a lease never ends before its TTL has passed since its last
 //! acknowledged renewal.
 //!
-//! * A new leader gives each lease its full time to live, from the start of its own term. This is safe
+//! * A new leader gives each lease its full TTL, from the start of its own term. This is safe
 //!   because the previous leader answered a renewal only after a quorum had confirmed its leadership. So
 //!   those renewals all arrived before the new leader was elected. If the store contains a deadline for a
 //!   lease (see the next rule), the new leader uses that deadline instead.
-//! * When half of the time to live has passed without a renewal, the leader records the lease's deadline in
+//! * When half of the TTL has passed without a renewal, the leader records the lease's deadline in
 //!   the store. Without this record, each new leader would extend a lease whose client no longer exists. If
 //!   the client does renew the lease later, the leader removes the deadline from the store before it answers.
 //! * A new leader records the deadlines of the leases that it finds at once, because its term may end before half of
@@ -20,9 +20,9 @@
 //! * Deadlines are cluster times, which do not advance without a leader or while all nodes are
 //!   suspended.
 //!
-//! Invariant (bounded end): a lease ends at most twice its time to live plus one second after its last renewal, and
-//! half a second later for each change of the leader. Only time with a working leader counts. The first change
-//! loses at most half of the time to live. Each later one loses the time since the leader last wrote the cluster
+//! Invariant (bounded end): a lease ends at most twice its TTL plus one second after its last renewal, and
+//! half a second later for each leader change. Only time with a working leader counts. The first change
+//! loses at most half of the TTL. Each later one loses the time since the leader last wrote the cluster
 //! time, which is at most an eighth of its term plus two ticks. The time to index, record and end very many
 //! leases comes on top.
 //!
@@ -101,7 +101,7 @@ struct Timed {
 /// The result of a renewal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Renewal {
-    /// The lease has its full time to live again.
+    /// The lease has its full TTL again.
     Done { ttl_ms: u64 },
     /// The lease does not exist.
     Unknown,
@@ -114,7 +114,7 @@ pub(crate) enum Renewal {
 }
 
 impl Times {
-    /// Resets a lease to its full time to live. `now` is the cluster time. The store must have
+    /// Resets a lease to its full TTL. `now` is the cluster time. The store must have
     /// applied all entries about this lease that were committed when the renewal arrived.
     ///
     /// The result is valid only if the node leads in `term` both before it reads the store and
@@ -122,7 +122,7 @@ impl Times {
     pub(crate) fn renew(&mut self, term: Term, now: u64, lease: u64, store: &Store) -> Renewal {
         let Some(lease) = store.lease(lease) else { return Renewal::Unknown };
         let Lease { id, ttl_ms, granted, deadline } = lease;
-        // Before the first call of `next_command` in this term, that call gives the lease its full time to live.
+        // Before the first call of `next_command` in this term, that call gives the lease its full TTL.
         if self.term == term {
             self.set(lease, now + micros(ttl_ms));
         }
@@ -135,7 +135,7 @@ impl Times {
         Renewal::Done { ttl_ms }
     }
 
-    /// Gives a known lease its full time to live again, without any promise to its client.
+    /// Gives a known lease its full TTL again, without any promise to its client.
     pub(super) fn postpone(&mut self, term: Term, now: u64, lease: u64) {
         if let Some(&Timed { lease, .. }) = self.leases.get(&lease).filter(|_| self.term == term) {
             self.set(lease, now + micros(lease.ttl_ms));
@@ -260,7 +260,7 @@ impl Times {
         None
     }
 
-    /// Takes over the state of a lease from the store. A new lease gets its full time to live, unless the store
+    /// Takes over the state of a lease from the store. A new lease gets its full TTL, unless the store
     /// has a recorded deadline for it.
     fn update(&mut self, id: u64, stored: Option<Lease>, now: u64) {
         let Some(lease) = stored else { return self.remove(id) };
@@ -281,7 +281,7 @@ impl Times {
         let timed =
             self.leases.entry(lease.id).or_insert(Timed { lease: Lease { deadline: 0, ..lease }, end });
         let old = *timed;
-        // A restore can record a deadline beyond the time to live. It counts only until a renewal removes it.
+        // A restore can record a deadline beyond the TTL. It counts only until a renewal removes it.
         let is_removed = lease.deadline == 0 && old.end == old.lease.deadline;
         let keeps_later = old.lease.granted == lease.granted && !is_removed;
         *timed = Timed { lease, end: if keeps_later { end.max(old.end) } else { end } };
@@ -307,7 +307,7 @@ impl Times {
 
 impl Timed {
     /// The cluster time at which the leader must propose the next command for the lease. The leader
-    /// records the deadline after half of the time to live, and then ends the lease at the
+    /// records the deadline after half of the TTL, and then ends the lease at the
     /// deadline.
     const fn due(&self) -> u64 {
         match self.lease.deadline {

@@ -1,4 +1,4 @@
-//! Reads the history backwards, for people who look for a change.
+//! History lookups by key or by revision, for the key browser and `kvctl history`.
 
 use std::iter::successors;
 use std::ops::Range;

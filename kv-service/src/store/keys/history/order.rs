@@ -1,7 +1,7 @@
-//! Sorts the changes of a revision by key, and remembers the order in which they were made.
+//! Sorts the changes of a revision by key, and remembers their execution order.
 //!
-//! Searches and native watches need the order of the keys. Watches of etcd need the order of the operations. The
-//! second order is a permutation in [`Change::to_nth`], which is all zeros if both orders are equal.
+//! Searches and native watches need key order, whereas etcd watches need execution order. The latter is stored as a
+//! permutation in [`Change::to_nth`], which is all zeros if the two orders agree.
 
 use super::Change;
 

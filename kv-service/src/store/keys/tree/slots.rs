@@ -1,6 +1,6 @@
 //! The sorted items of one node of the tree.
 //!
-//! The key of an item is behind a pointer, so each comparison with it can miss the processor's cache.
+//! The key of an item is behind a pointer, so each comparison with it can miss the CPU cache.
 //! The node therefore stores the prefix that all its keys share, and the next four bytes of each key:
 //! its *head*. A search reads only those keys whose heads equal the head of the wanted key.
 
@@ -64,14 +64,14 @@ impl<T: Keyed> Slots<T> {
         self.items.get(self.heads_before(head(key.get(self.prefix.len()..)?)))
     }
 
-    /// Loads the fields that a search reads first into the processor's cache. The result has no meaning.
+    /// Loads the fields that a search reads first into the CPU cache. The result has no meaning.
     pub(super) fn touch(&self) -> usize {
         let heads = self.heads[0] | self.heads[WIDTH / 2] | self.heads[WIDTH - 1];
         self.prefix.len() | heads as usize | self.len()
     }
 
     fn heads_before(&self, wanted: u32) -> usize {
-        // The processor compares many heads at once, which is faster than a binary search.
+        // The CPU compares many heads at once, which is faster than a binary search.
         self.heads.iter().map(|head| u32::from(*head < wanted)).sum::<u32>() as usize
     }
 
