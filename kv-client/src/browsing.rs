@@ -1,4 +1,4 @@
-//! The JSON pages from which the key browser, `kvctl ls` and `kvctl history` read.
+//! The HTTP API behind the key browser, `kvctl ls` and `kvctl history`. Each JSON response is a *page*.
 //!
 //! In a request, keys are percent-encoded. In a page, they are in base64, and revisions are strings, because JavaScript
 //! rounds large numbers. Readers ignore unknown fields.
@@ -76,7 +76,7 @@ pub struct Page<T> {
 pub struct Level {
     /// The entries of this page.
     pub entries: Vec<Entry>,
-    /// The keys of all pages.
+    /// The total number of keys across all pages.
     pub keys: u64,
     /// The `from` of the next page.
     pub next: Option<Binary>,
@@ -86,11 +86,11 @@ pub struct Level {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Entry {
-    /// All keys that continue with the same name and a slash.
+    /// The keys that share the next path segment.
     Directory {
         /// The start of these keys, through the slash.
         prefix: Binary,
-        /// Their number.
+        /// The number of keys with this prefix.
         keys: u64,
     },
     /// A key without a further slash.
@@ -113,7 +113,7 @@ pub struct Preview {
     pub start: Binary,
 }
 
-/// Recent changes, the newest first. A page can be empty although it has a `next` one.
+/// Recent changes, newest first. A page can be empty even if more pages follow.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Changes {
     /// The revisions that have changed a requested key.
@@ -131,9 +131,9 @@ pub struct Revision {
     pub kind: Kind,
     /// The number of changed keys.
     pub count: u64,
-    /// The first few of them.
+    /// The first few changes.
     pub first: Vec<Change>,
-    /// A prefix of all of them.
+    /// A common prefix of the changed keys.
     pub prefix: Binary,
     /// The command that undoes the revision, if the history has the state before it.
     pub undo: Option<String>,

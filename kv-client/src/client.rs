@@ -40,9 +40,9 @@ use raft_net::connector::{Connector, TcpConnector};
 /// requests on it at the same time. Watches use separate connections. To use more connections for
 /// reads and writes, create more clients.
 ///
-/// * **Linearizable reads and writes** go to the leader. The client repeats a failed request until the time
-///   limit of the call. While the leader is unknown, one caller searches for the leader, and the other
-///   callers wait for the result.
+/// * **Linearizable reads and writes** go to the leader. The client repeats a failed request until the deadline of
+///   the call. While the leader is unknown, one caller searches for the leader, and the other callers wait for the
+///   result.
 /// * **Serializable reads** are answered by the first endpoint from its own state. With
 ///   [`Options::serializable_anywhere`], the client tries the next endpoint after an error, or
 ///   if no response has begun after a round trip plus 100 ms. The next endpoint

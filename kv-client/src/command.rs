@@ -130,14 +130,14 @@ pub const KEPT_RESULT_BYTES: usize = 1024;
 /// The maximum total length of the results that the store keeps for one session, in bytes.
 pub const KEPT_SESSION_BYTES: usize = 64 << 10;
 
-/// The highest target of [`Command::SkipRevisions`]. Clients of etcd store revisions as `i64`, and this limit
-/// leaves plenty of revisions before `i64::MAX`.
+/// The highest target of [`Command::SkipRevisions`]. etcd clients store revisions as `i64`, and this limit leaves
+/// plenty of revisions before `i64::MAX`.
 const MAX_SKIPPED: u64 = 1 << 62;
 
-/// The shortest and the longest time to live of a lease, in milliseconds.
+/// The shortest and the longest TTL of a lease, in milliseconds.
 pub const LEASE_TTL_MS: RangeInclusive<u64> = 500..=MAX_TTL_MS;
 
-/// The longest time to live of a lease, in milliseconds. The limit is about 285 years, as in etcd.
+/// The longest TTL of a lease, in milliseconds. The limit is about 285 years, as in etcd.
 const MAX_TTL_MS: u64 = 9_000_000_000 * 1000;
 
 /// A change of the store. The command borrows its keys and values.
@@ -161,7 +161,7 @@ pub enum Command<'a> {
     GrantLease {
         /// The id of the lease, or 0 to let the store choose one.
         lease: u64,
-        /// The time to live in milliseconds: the lease expires if it is not renewed for this long.
+        /// The TTL in milliseconds: the lease expires if it is not renewed for this long.
         ttl_ms: u64,
     },
     /// Removes a lease, and deletes its keys at one revision.
@@ -179,9 +179,9 @@ pub enum Command<'a> {
         /// distinguishes a lease from a later lease with the same id.
         leases: Vec<(u64, u64)>,
     },
-    /// Stores the times at which leases end. Without these times, the next leader would give each lease its
-    /// full time to live again. Only a leader proposes this command. The store ignores the command if the
-    /// term of its log entry differs from `term`.
+    /// Stores the times at which leases end. Without these times, the next leader would give each lease its full TTL
+    /// again. Only a leader proposes this command. The store ignores the command if the term of its log entry differs
+    /// from `term`.
     SetDeadlines {
         /// The term in which the leader created the command.
         term: u64,

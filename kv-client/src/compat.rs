@@ -1,5 +1,5 @@
-//! The names of the first release, as wrappers over the current code. docs/library-upgrading.md lists the names
-//! that are not available.
+//! Deprecated names from the first release, as wrappers over the current API. docs/library-upgrading.md lists the
+//! names that were removed.
 
 #![expect(deprecated, reason = "the module implements the deprecated names")]
 #![expect(non_upper_case_globals, reason = "the constants stand in for variants")]

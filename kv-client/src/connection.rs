@@ -1,10 +1,9 @@
 //! One connection to one node. A connection carries many requests at the same time, and replies
 //! arrive in any order.
 //!
-//! A [`Connection`] is only a handle. A separate task, the [driver](driver::Driver), owns the
-//! stream. Callers pass their requests to the driver and wait for the results. Requests that arrive
-//! while the driver writes to the stream are batched into the next write. The driver also fails
-//! requests that have reached their time limit.
+//! A [`Connection`] is only a handle. A separate task, the [driver](driver::Driver), owns the stream. Callers pass
+//! their requests to the driver and wait for the results. Requests that arrive while the driver writes to the stream
+//! are batched into the next write. The driver also fails requests that have reached their deadline.
 //!
 //! Invariant (sent is known): Only the driver sends, completes and fails requests. For each failed request,
 //! the driver therefore knows whether the request may have been sent. A request that ended before it was sent
@@ -43,7 +42,7 @@ use raft_net::connector::BoxStream;
 pub const FRAME_LIMITS: FrameLimits =
     FrameLimits { head_bytes: 64 * 1024, tail_bytes: MAX_COMMAND_BYTES as u32 };
 
-/// The limits of a reply to a read in this version of the protocol. The head of a request has the same limit.
+/// The frame limits for read replies in this protocol version. The head limit also applies to requests.
 #[must_use]
 pub const fn frame_limits(protocol: u16) -> FrameLimits {
     if protocol >= 2 { LONG_REPLY_LIMITS } else { FRAME_LIMITS }
@@ -120,8 +119,8 @@ impl Failed {
 }
 
 impl Connection {
-    /// Performs the handshake on `stream` and starts the driver. The method has no time limit, so
-    /// the caller must set one.
+    /// Performs the handshake on `stream` and starts the driver. The method has no timeout, so the caller must set
+    /// one.
     pub(crate) async fn open(
         mut stream: BoxStream,
         hello: &ClientHello,

@@ -58,10 +58,10 @@ impl Error {
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Cause {
-    /// No node served the request in time. A longer time limit may help.
+    /// No node served the request in time. A longer timeout may help.
     #[error("no answer within {deadline:?}{}", Last(last.as_deref()))]
     DeadlinePassed {
-        /// The time limit of the call.
+        /// The timeout of the call.
         deadline: Duration,
         /// The most informative of the recent errors from the nodes. It helps to explain the timeout.
         last: Option<Box<NodeError>>,
@@ -147,7 +147,8 @@ pub enum Rejection {
     /// The transaction would copy or return too many bytes of existing values. Divide the transaction into
     /// several smaller ones.
     #[error(
-        "the transaction would copy or return {bytes} bytes of existing values (at most {most}): divide it"
+        "the transaction would copy or return {bytes} bytes of existing values (at most {most}): split it into \
+         smaller transactions"
     )]
     CopiesTooMuch {
         /// The number of bytes that the transaction would copy.
@@ -161,8 +162,8 @@ pub enum Rejection {
         /// The id of the lease.
         lease: u64,
     },
-    /// A lease with this id exists already.
-    #[error("lease {lease:x} exists already")]
+    /// A lease with this id already exists.
+    #[error("lease {lease:x} already exists")]
     LeaseExists {
         /// The id of the lease.
         lease: u64,
@@ -193,7 +194,9 @@ pub enum Problem {
     #[error("{0}")]
     HelloRefused(HelloRefusal),
     /// The node belongs to a different cluster from the first node that the client has reached.
-    #[error("it belongs to cluster {found:032x} (expected {expected:032x}): remove it from the endpoints")]
+    #[error(
+        "the node belongs to cluster {found:032x} (expected {expected:032x}): remove it from the endpoints"
+    )]
     WrongCluster {
         /// The cluster of the node.
         found: u128,
@@ -214,13 +217,13 @@ pub enum Problem {
     #[error("no reply within {0:?}")]
     NoReply(Duration),
     /// The node uses TLS, and the client does not.
-    #[error("the node uses TLS: connect with the certificate of its authority")]
+    #[error("the node uses TLS: connect with its CA certificate")]
     NeedsTls,
     /// The program that answers at this address is not a node.
     #[error("{what}: {0}", what = if .0.is_other_version() { "the node has another version" } else { "not a node's client port" })]
     Preamble(PreambleError),
     /// The node has sent an invalid frame.
-    #[error("the stream is damaged: {0}")]
+    #[error("the stream is corrupt: {0}")]
     Frame(FrameError),
     /// The node has sent an invalid message.
     #[error("the versions of client and node are incompatible: {0}")]
@@ -256,7 +259,7 @@ impl Problem {
         matches!(self, Self::Refused(Refusal::Access(error)) if error.needs_login())
     }
 
-    /// Whether the request failed because of its time limit.
+    /// Whether the request failed because of its timeout.
     pub(crate) const fn is_timeout(&self) -> bool {
         matches!(
             self,

@@ -1,4 +1,4 @@
-//! Shows users' text in the output of `kvctl` and `kvd`, so that terminals and shells treat it as text.
+//! Escapes user-supplied text in the output of `kvctl` and `kvd`, so that terminals and shells do not interpret it.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -67,7 +67,7 @@ pub fn shell_word(text: &str) -> String {
         for character in text.chars() {
             if is_special(character) || matches!(character, '\'' | '\\') {
                 for byte in character.to_string().bytes() {
-                    write!(word, "\\{byte:03o}").expect("a string accepts all text");
+                    write!(word, "\\{byte:03o}").expect("writing to a String cannot fail");
                 }
             } else {
                 word.push(character);

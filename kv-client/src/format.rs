@@ -62,7 +62,7 @@ pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [
     }
 }
 
-/// Wraps long cells, and continues with the columns that do not fit in a further table, which repeats the first column.
+/// Wraps long cells. Columns that still do not fit move to another table, which repeats the first column.
 fn fitted<const N: usize>(header: [&str; N], rows: &[[String; N]], width: u16) -> String {
     let widths = with_columns(header, rows, &Vec::from_iter(0..N)).column_max_content_widths();
     let needed = |columns: &[usize]| {
@@ -70,7 +70,7 @@ fn fitted<const N: usize>(header: [&str; N], rows: &[[String; N]], width: u16) -
     };
     let mut groups = vec![vec![0]];
     for column in 1..N {
-        let group = groups.last_mut().expect("there is a first one");
+        let group = groups.last_mut().expect("there is at least one group");
         if group.len() > 1 && needed(group) + needed(&[column]) > width.saturating_add(PADDING) {
             groups.push(vec![0, column]);
         } else {

@@ -108,7 +108,7 @@ impl Grpc {
         let mut call = self.open::<Q, A>(path)?;
         call.send(request);
         call.end();
-        call.next().await?.ok_or_else(|| connection("the call has no answer"))
+        call.next().await?.ok_or_else(|| connection("the server sent no response"))
     }
 
     /// Starts a call with any number of requests and answers.
@@ -171,7 +171,7 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
         if let Answers::Awaited(answering) = &mut self.answers {
             let (head, answers) = answering.await.map_err(connection)?.into_parts();
             if !head.status.is_success() {
-                return Err(connection(format!("the server answers with HTTP status {}", head.status)));
+                return Err(connection(format!("the server responded with HTTP status {}", head.status)));
             }
             // If a call fails at once, gRPC puts its status in the headers instead of the trailers.
             (self.trailers, self.answers) = (head.headers, Answers::Open(answers));

@@ -1,4 +1,4 @@
-//! Reads input as people write it, for the programs `kvctl` and `kvd`.
+//! Lenient parsing of arguments, passwords and text files, shared by `kvctl` and `kvd`.
 
 pub mod arguments;
 pub mod password;

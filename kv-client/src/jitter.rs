@@ -1,4 +1,4 @@
-//! Random waiting times, so that clients do not all act at the same moment.
+//! Random jitter for delays, so that clients do not act in lockstep.
 
 #[cfg(feature = "testing")]
 use std::cell::Cell;

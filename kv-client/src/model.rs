@@ -44,7 +44,7 @@ pub struct Session {
 /// A lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The time to live in milliseconds.
+    /// The TTL in milliseconds.
     pub ttl_ms: u64,
     /// The index of the entry that granted the lease.
     pub granted: u64,
@@ -104,7 +104,7 @@ impl Model {
     /// Applies a command that was proposed at this cluster time, in microseconds.
     ///
     /// # Panics
-    /// If the command changes the users and roles. The model does not implement access control.
+    /// If the command changes the users and roles. The model does not implement authentication.
     pub fn apply(&mut self, tag: Option<SessionTag>, time: u64, command: &Command<'_>) -> Reply {
         self.applied += 1;
         self.time = self.time.max(time);

@@ -9,8 +9,8 @@ use crate::protocol::Credentials;
 /// with `..Options::default()`.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The time limit of a call, including all attempts.
-    /// [`Client::with_deadline`](crate::Client::with_deadline) changes this limit for single calls.
+    /// The timeout of a call, including all attempts. [`Client::with_deadline`](crate::Client::with_deadline) changes
+    /// this limit for single calls.
     pub deadline: Duration,
     /// How long a node may answer nothing before the client sends the request to another node. Any
     /// response bytes on the connection restart this timeout, and every 32 KiB of unanswered requests
@@ -24,8 +24,8 @@ pub struct Options {
     /// With `endpoints_only` and several endpoints, however, this timeout applies to such a write too. If no
     /// answer arrives in time, the write fails with an unknown outcome.
     pub attempt_timeout: Duration,
-    /// The time limit for a new connection, including TLS, the handshake and the login. Allow at least three
-    /// round trips.
+    /// The timeout for a new connection, including TLS, the handshake and the login. Allow at least three round
+    /// trips.
     pub connect_timeout: Duration,
     /// Whether each write is applied exactly once, even if the client must send it several times.
     /// With this option, the first write opens a session, which costs one commit. Without this

@@ -73,7 +73,7 @@ pub enum HeadError {
 /// Encodes a message as the head of a frame.
 #[must_use]
 pub fn encode_head<T: Serialize>(message: &T) -> Vec<u8> {
-    postcard::to_stdvec(message).expect("plain data written to memory cannot fail")
+    postcard::to_stdvec(message).expect("serializing to memory cannot fail")
 }
 
 /// Decodes the head of a frame.

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::connection::deadline::Deadline;
+/// Longer timeouts are clamped to this, so that they cannot overflow an `Instant`.
+pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// When to give up on a request.
 #[derive(Clone, Copy, Debug)]
@@ -43,7 +44,7 @@ impl StallRule {
     }
 
     fn capped(self, start: Instant, wait: Duration) -> Instant {
-        let end = Deadline::starting_at(start, wait).ends_at;
+        let end = start + wait.min(MAX_TIMEOUT);
         self.deadline.map_or(end, |deadline| deadline.min(end))
     }
 

@@ -1,4 +1,4 @@
-//! Asks the kernel for the limit and the use of the memory of this process.
+//! Reads this process's memory limit and usage from `/proc` and cgroups.
 
 use std::fs::File;
 use std::io;
@@ -42,7 +42,7 @@ pub struct Cgroup {
     swap: u64,
 }
 
-/// What a cgroup is charged for, and the kernel cannot drop.
+/// The unreclaimable memory charged to a cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Charges {
@@ -97,7 +97,7 @@ impl Cgroup {
         Some(Self { dir, limit, swap: free_swap.min(swap.unwrap_or(u64::MAX)) })
     }
 
-    /// The charges at which the kernel kills a process of the group.
+    /// The usage that triggers an OOM kill.
     pub const fn capacity(&self) -> u64 {
         self.limit + self.swap
     }

@@ -1,5 +1,5 @@
-//! The plan of an undo. `kvctl undo` makes one from the history, or gets it from `kvd`, as lines of JSON: a [`Plan`], and
-//! then its [`Step`]s in the order of their keys.
+//! The plan for undoing unwanted changes (the *mistake*). `kvctl undo` builds it from the history, or receives it
+//! from `kvd` as JSON Lines: a [`Plan`], followed by one [`Step`] per key in key order.
 
 #[cfg(feature = "etcd")]
 pub mod kubernetes;
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::KeyMeta;
 use crate::escape::shell_bytes;
 
-/// Returns the shell command that shows how to undo one revision. No argument of a command can contain a 0 byte.
+/// Returns the dry-run command for undoing one revision. Command arguments cannot contain a NUL byte.
 #[must_use]
 pub fn command(key: &[u8], is_prefix: bool, revision: u64) -> Option<String> {
     if key.contains(&0) {
@@ -29,7 +29,7 @@ pub fn command(key: &[u8], is_prefix: bool, revision: u64) -> Option<String> {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Plan {
-    /// The revision whose values the keys get.
+    /// The revision to restore.
     pub revision: u64,
     /// A time at which the store had that revision.
     pub time: String,
@@ -41,7 +41,7 @@ pub struct Plan {
     pub steps: u64,
     /// What the operator should know.
     pub warnings: Vec<String>,
-    /// A later moment, which also has the deleted keys that a warning names.
+    /// A later restore point that also contains the deleted keys named in a warning.
     pub later_revision: Option<u64>,
     /// For a Kubernetes namespace, the known periods in which it was active, oldest first.
     #[serde(default)]

@@ -1,4 +1,4 @@
-//! Changes of the users and roles.
+//! Methods that manage users and roles.
 
 use bytes::Bytes;
 
@@ -8,8 +8,8 @@ use crate::error::{Cause, Error};
 use crate::protocol::Body;
 
 impl Client {
-    /// Changes the users or roles, or turns access control on or off. While access control is on,
-    /// the client must be logged in as a user with the role `root`.
+    /// Changes the users or roles, or turns authentication on or off. While authentication is on, the client must be
+    /// logged in as a user with the role `root`.
     ///
     /// # Errors
     /// [`Refusal::Access`](crate::protocol::Refusal::Access) in [`Cause::Refused`]: the change is not

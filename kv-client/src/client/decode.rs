@@ -1,4 +1,4 @@
-//! Converts the answer to each kind of request, and checks that it has the expected type.
+//! Decodes the response to each kind of request, and checks its type.
 
 use std::sync::Arc;
 

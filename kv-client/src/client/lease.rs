@@ -20,10 +20,10 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// A guard that renews a lease in the background. When the guard is dropped, the lease ends, and
 /// the store deletes the keys of the lease. [`Client::lease`] creates the guard.
 ///
-/// The guard counts the time to live from the moment at which it sent the last successful renewal. The leader
-/// starts counting later, so the guard reports the lease as lost before the leader expires it. However, a
-/// suspended process can resume and write after its lease has expired. To prevent such writes, make each
-/// write conditional on a key that is attached to the lease, as [`Lock::fence`](crate::Lock::fence) does.
+/// The guard counts the TTL from the moment at which it sent the last successful renewal. The leader starts counting
+/// later, so the guard reports the lease as lost before the leader expires it. However, a suspended process can
+/// resume and write after its lease has expired. To prevent such writes, make each write conditional on a key that is
+/// attached to the lease, as [`Lock::fence`](crate::Lock::fence) does.
 #[derive(Debug)]
 pub struct Lease {
     id: u64,
@@ -126,10 +126,9 @@ impl Lease {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Waits until the lease may end within `margin`, which happens when renewals fail. The caller then has
-    /// `margin` to stop its work. Choose a `margin` well below two thirds of the time to live. The guard can
-    /// delay a renewal until two thirds are left. With a larger margin, this method can return even though
-    /// all renewals succeed.
+    /// Waits until the lease may end within `margin`, which happens when renewals fail. The caller then has `margin`
+    /// to stop its work. Choose a `margin` well below two thirds of the TTL. The guard can delay a renewal until two
+    /// thirds are left. With a larger margin, this method can return even though all renewals succeed.
     pub async fn lost_within(&self, margin: Duration) {
         let mut end = self.end.clone();
         loop {
@@ -154,8 +153,8 @@ impl Lease {
     /// Ends the lease, and deletes its keys.
     ///
     /// # Errors
-    /// See [`Error`]. After an error, the client tries once more in the background. If this also fails,
-    /// the lease expires when its time to live has passed.
+    /// See [`Error`]. After an error, the client tries once more in the background. If this also fails, the lease
+    /// expires when its TTL has passed.
     pub async fn release(mut self) -> Result<(), Error> {
         self.renewing.abort();
         match self.client.revoke_lease(self.id).await {
@@ -169,8 +168,7 @@ impl Lease {
 }
 
 impl Drop for Lease {
-    /// Ends the lease in the background. If the request fails, the lease expires after its time to
-    /// live.
+    /// Ends the lease in the background. If the request fails, the lease expires after its TTL.
     fn drop(&mut self) {
         self.renewing.abort();
         if !self.is_released {

@@ -30,7 +30,7 @@ impl Client {
         })
     }
 
-    /// Renews a lease. Returns the time to live of the lease, counted from the start of this call.
+    /// Renews a lease. Returns the TTL of the lease, counted from the start of this call.
     ///
     /// # Errors
     /// [`Rejection::LeaseUnknown`](crate::Rejection::LeaseUnknown) if the lease has ended. For

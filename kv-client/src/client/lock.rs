@@ -332,7 +332,7 @@ impl Lock {
     /// Releases the lock. The next candidate gets the lock at once.
     ///
     /// # Errors
-    /// See [`Error`]. After an error, the lock becomes free when its time to live has passed.
+    /// See [`Error`]. After an error, the lock becomes free when its TTL has passed.
     pub async fn release(self) -> Result<(), Error> {
         self.lease.release().await
     }

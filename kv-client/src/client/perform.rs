@@ -1,4 +1,5 @@
-//! Sends one request to different nodes until one of them serves it.
+//! The retry loop. A *call* is one client operation, which makes *attempts* at different nodes until one succeeds or
+//! the deadline passes.
 
 use std::mem;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::routing::node::Node;
 /// The time that a caller waits for one node before it also tries the next node.
 pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(100);
 
-/// From this size on, a write costs more to upload to the wrong node than a round trip to ask who leads.
+/// From this size up, asking who leads is cheaper than uploading a write to the wrong node.
 const LARGE_WRITE_BYTES: usize = 64 * 1024;
 
 /// One attempt of a call.
@@ -75,7 +76,8 @@ impl Client {
             }
             drop(connection);
             if self.is_bulk && !has_stalled(&failed.problem, &timeouts) {
-                // The transfer has not used up the time for retries. Each attempt still counts, so they end.
+                // Transfer time does not count against the retry deadline. Each attempt still does, so retries are
+                // bounded.
                 attempts.limit.ends_at += attempt.began.elapsed().saturating_sub(attempts.attempt_timeout);
             }
             Box::pin(self.prepare_retry(attempts, body, &attempt, failed)).await?;
@@ -195,8 +197,8 @@ impl Client {
         }
     }
 
-    /// Whether one attempt may use the whole time limit of the call, instead of `attempt_timeout`. Returns
-    /// true for a write that cannot be retried, because giving up early would leave its result unknown.
+    /// Whether one attempt may use the whole timeout of the call, instead of `attempt_timeout`. Returns true for a
+    /// write that cannot be retried, because giving up early would leave its result unknown.
     ///
     /// The exception is `endpoints_only`, where followers forward writes. A follower without a leader holds
     /// the write until the attempt times out, and then answers "not applied". So the attempt must be short,
@@ -264,7 +266,7 @@ impl Client {
         }
     }
 
-    /// Returns the error for a call that has reached its time limit.
+    /// Returns the error for a call that has reached its deadline.
     pub(super) fn overdue(&self, attempts: &Attempts) -> Error {
         attempts.overdue(self.cluster.trouble())
     }
@@ -280,7 +282,7 @@ async fn unless_follower(connection: Arc<Connection>, limit: Deadline) -> Result
     }
 }
 
-/// Whether an attempt has failed after all the time that a transfer may take.
+/// Whether an attempt failed after exhausting its transfer allowance.
 const fn has_stalled(problem: &Problem, timeouts: &Timeouts) -> bool {
     matches!(problem, Problem::NoReply(_)) || (timeouts.awaits_commit && problem.is_timeout())
 }

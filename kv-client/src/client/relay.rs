@@ -1,12 +1,11 @@
-//! Reaches the leader through a follower, if the leader's client address does not lead to the leader. This is
-//! the case behind a port-forward.
+//! Reaches the leader through a follower when its client address is unreachable, for example behind a port-forward.
 //!
 //! A relay is a second connection to the follower, on which the follower forwards requests. The client changes
 //! to a relay only after a redirect. A redirect means that the attempt had no effect, so the change applies no
 //! write twice.
 //!
-//! A follower also names a leader that has just stopped. A write that it forwards to such a leader can have an
-//! unknown outcome. The client therefore uses a relay only after the leader has confirmed a read of the follower.
+//! A follower may still name a leader that just stopped, and a write forwarded there can have an unknown outcome. The
+//! client therefore uses a relay only after a linearizable read through the follower succeeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +43,7 @@ impl Client {
         let round_trip = follower.open_connection().map_or(Duration::ZERO, |open| open.round_trip());
         let patience =
             limit.ends_at.min(Instant::now() + DIRECT_WITHIN + FIRST_REQUEST_ROUND_TRIPS * round_trip);
-        // The id shows the result, because another node can answer at the leader's address.
+        // Check the node ID, because another node may be listening at the leader's address.
         drop(timeout_at(patience, direct.connection(&self.cluster)).await);
         if direct.has_id(leader.id) {
             return direct;

@@ -154,7 +154,7 @@ impl Client {
     /// Opens a session. A failed attempt can leave an unused session in the store. The store
     /// removes such sessions later.
     async fn open_session(&self, mut attempts: Attempts) -> Result<Arc<Session>, Error> {
-        let command = encode(&Command::OpenSession).expect("it has no limits");
+        let command = encode(&Command::OpenSession).expect("session commands have no size limits");
         match self.perform(&mut attempts, &UNTAGGED, &command, decode::outcome).await?.value.0 {
             Outcome::SessionOpened { session } => {
                 let window = self.cluster.options().writes_in_flight.clamp(1, SESSION_WINDOW);
@@ -172,7 +172,8 @@ impl Client {
         timeout_at(attempts.limit.ends_at, session.idle())
             .await
             .map_err(|_elapsed| self.overdue(&attempts))?;
-        let command = encode(&Command::CloseSession { session: session.id() }).expect("it has no limits");
+        let command = encode(&Command::CloseSession { session: session.id() })
+            .expect("session commands have no size limits");
         match self.perform(&mut attempts, &UNTAGGED, &command, decode::outcome).await?.value.0 {
             Outcome::Done | Outcome::SessionUnknown { .. } => {
                 *self.sessions.present() = SessionState::Closed(None);

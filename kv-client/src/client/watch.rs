@@ -119,8 +119,8 @@ impl Watch {
         Box::pin(try_unfold(self, |mut watch| async { Ok(Some((watch.next().await?, watch))) }))
     }
 
-    /// Waits for the next revision that changes a watched key. `next` has no time limit, and also
-    /// waits while the client can reach no node. The call can be cancelled without losing changes.
+    /// Waits for the next revision that changes a watched key. `next` has no timeout, and also waits while the client
+    /// can reach no node. The call can be cancelled without losing changes.
     ///
     /// # Errors
     /// [`Refusal::Compacted`](crate::protocol::Refusal::Compacted) in [`Cause::Refused`]: the
@@ -159,7 +159,8 @@ impl Watch {
     ) -> Result<Option<Update>, Error> {
         const LOWEST_KEY: [u8; 1] = [0];
         while self.ready.is_empty() && self.seen() < revision {
-            // A node never waits for a query that continues within a revision. This one leaves out only the lowest key.
+            // A node responds immediately to a query that resumes within a revision. This query skips only the lowest
+            // key.
             if self.query.after.is_empty() && !needs_lowest_key {
                 self.query.after = LOWEST_KEY.to_vec();
             }

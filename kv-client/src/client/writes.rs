@@ -6,8 +6,8 @@
 //! * [`Error::NotApplied`] and [`Error::Rejected`]: the write has changed nothing, and will never
 //!   change anything.
 //! * [`Error::Unknown`]: the write may or may not take effect, but never more than once.
-//! * Every call ends no later than its time limit. A caller can cancel a call by dropping its
-//!   future. A cancelled write is applied at most once.
+//! * Every call ends no later than its deadline. A caller can cancel a call by dropping its future. A cancelled write
+//!   is applied at most once.
 
 use bytes::Bytes;
 

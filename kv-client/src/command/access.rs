@@ -84,14 +84,14 @@ impl Permission {
     }
 }
 
-/// A change of the users, of the roles, or of access control itself. `P` is the type of passwords:
-/// clients send a [`Secret`], and the log contains a [`PasswordHash`].
+/// A change of the users, of the roles, or of authentication itself. `P` is the type of passwords: clients send a
+/// [`Secret`], and the log contains a [`PasswordHash`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessChange<P = Secret> {
-    /// Turns access control on: clients must log in, and earlier logins become invalid. The user
-    /// [`ROOT`] must already have a password and the role [`ROOT`].
+    /// Turns authentication on: clients must log in, and earlier logins become invalid. The user [`ROOT`] must
+    /// already have a password and the role [`ROOT`].
     Enable,
-    /// Turns access control off: every client may do everything.
+    /// Turns authentication off: every client may do everything.
     Disable,
     /// Adds a user without roles.
     AddUser {
@@ -214,7 +214,7 @@ impl AccessChange {
 /// The users and roles of a cluster, without secrets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessList {
-    /// Whether access control is on, so that clients must log in.
+    /// Whether authentication is on, so that clients must log in.
     pub enabled: bool,
     /// A counter that increases with each change of the users or roles.
     pub revision: u64,
@@ -235,19 +235,19 @@ pub enum AccessError {
     #[error("the login is no longer valid: log in again")]
     LoggedOut,
     /// The name or the password is wrong.
-    #[error("the name of the user or the password is wrong")]
+    #[error("the user name or the password is wrong")]
     WrongPassword,
     /// No role of the user permits the request.
     #[error("no role of the user permits this request")]
     Denied,
-    /// A user with this name exists already.
-    #[error("a user with this name exists already")]
+    /// A user with this name already exists.
+    #[error("a user with this name already exists")]
     UserExists,
     /// The user does not exist.
     #[error("there is no user with this name")]
     UserUnknown,
-    /// A role with this name exists already.
-    #[error("a role with this name exists already")]
+    /// A role with this name already exists.
+    #[error("a role with this name already exists")]
     RoleExists,
     /// The role does not exist.
     #[error("there is no role with this name")]
@@ -258,17 +258,17 @@ pub enum AccessError {
     /// The role has no permission for exactly this range.
     #[error("the role has no permission for exactly these keys")]
     PermissionUnknown,
-    /// Access control cannot be enabled, because the user `root` does not exist.
+    /// Authentication cannot be enabled, because the user `root` does not exist.
     #[error("there is no user root: add it first")]
     NoRootUser,
-    /// Access control cannot be enabled, because the user `root` lacks the role `root`.
+    /// Authentication cannot be enabled, because the user `root` lacks the role `root`.
     #[error("the user root does not have the role root: grant it first")]
     NoRootRole,
-    /// Access control cannot be enabled, because the user `root` has no password, and the cluster version is below 5.
+    /// Authentication cannot be enabled, because the user `root` has no password, and the cluster version is below 5.
     #[error("the user root has no password: set one first, or complete the upgrade to cluster version 5")]
     NoRootPassword,
-    /// The change would remove the user `root` or its role `root` while access control is enabled.
-    #[error("the user root needs its role while access control is enabled")]
+    /// The change would remove the user `root` or its role `root` while authentication is enabled.
+    #[error("the user root must keep the root role while authentication is enabled")]
     RootNeeded,
 }
 

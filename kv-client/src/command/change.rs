@@ -1,4 +1,4 @@
-//! The format of changes, which watches receive.
+//! The wire format of watch events.
 //!
 //! ```text
 //! flags u8 (1: the previous version follows) | new version | [previous version]

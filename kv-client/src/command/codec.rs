@@ -111,7 +111,7 @@ impl<'a> Command<'a> {
             Self::ChangeAccess { secret, change } => {
                 out.push(CHANGE_ACCESS);
                 out.extend_from_slice(&secret[..]);
-                out.extend(postcard::to_stdvec(change).expect("plain data written to memory cannot fail"));
+                out.extend(postcard::to_stdvec(change).expect("serializing to memory cannot fail"));
             }
         }
         let length = limit(Field::Command, out.len() - start, 0, MAX_COMMAND_BYTES);
@@ -347,7 +347,7 @@ impl<'a> Operation<'a> {
             }
             Self::Read(query) => {
                 out.push(READ);
-                let query = postcard::to_stdvec(query).expect("plain data written to memory cannot fail");
+                let query = postcard::to_stdvec(query).expect("serializing to memory cannot fail");
                 put_value(out, &query);
             }
             Self::Transaction(nested) => {

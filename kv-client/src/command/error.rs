@@ -58,7 +58,7 @@ pub enum Field {
     After,
     /// The number of key ranges in a transaction.
     Ranges,
-    /// The time to live of a lease.
+    /// The TTL of a lease.
     TimeToLive,
     /// The term in which a leader created `ExpireLeases` or `SetDeadlines`.
     Term,
@@ -114,10 +114,9 @@ impl fmt::Display for Field {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum CommandError {
-    /// The bytes contain a version, kind, tag or flag that this program does not support. A server
-    /// refuses a request with such a command. A node that finds such a command in its log stops,
-    /// because it cannot apply the entry.
-    #[error("{field} {found} is unknown (made by a newer program; upgrade this one)")]
+    /// The bytes contain a version, kind, tag or flag that this binary does not support. A server refuses a request
+    /// with such a command. A node that finds such a command in its log stops, because it cannot apply the entry.
+    #[error("{field} {found} is unknown (written by a newer release; upgrade this binary)")]
     Newer {
         /// The field with the unknown value.
         field: Field,
@@ -147,8 +146,8 @@ pub enum CommandError {
     },
     /// The session tag is invalid.
     #[error(
-        "session {session}: sequence {sequence} with lowest unacknowledged {lowest_unacknowledged} \
-         (expected a session other than 0, and fewer than {} sequence numbers from the lowest on)",
+        "session {session}: sequence {sequence} with lowest unacknowledged {lowest_unacknowledged} (expected a \
+         session other than 0, and a sequence less than {} above the lowest)",
         super::SESSION_WINDOW
     )]
     SessionTag {
@@ -173,7 +172,7 @@ pub enum CommandError {
         most: u64,
     },
     /// A client has sent a command that only a leader can propose.
-    #[error("a client cannot send a command of kind {kind}, because only the leader decides about it")]
+    #[error("a client cannot send a command of kind {kind}, because only the leader may propose it")]
     OnlyByLeader {
         /// The kind of the command.
         kind: u8,
@@ -199,7 +198,8 @@ const fn unit(field: Field) -> &'static str {
     }
 }
 
-/// Names what a limit applies to. Released clients cannot decode a new field, so visited keys have none of their own.
+/// Names the limited quantity. The limit on visited keys reuses `Field::Query`, because released clients cannot
+/// decode a new variant.
 fn limited(field: &Field) -> &dyn fmt::Display {
     if *field == Field::Query { &"number of visited keys in a transaction that writes" } else { field }
 }

@@ -91,7 +91,7 @@ pub enum Outcome {
         /// The id of the lease.
         lease: u64,
     },
-    /// Code 14: a lease with this id exists already. The store has not changed.
+    /// Code 14: a lease with this id already exists. The store has not changed.
     LeaseExists {
         /// The id of the lease.
         lease: u64,

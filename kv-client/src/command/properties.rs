@@ -1,4 +1,4 @@
-//! Describes each operation once, for all rules that do not run it: limits, permissions, the quota and costs.
+//! Static properties of each operation, from which limits, permissions, quota use and costs are derived.
 
 use super::{Command, Delete, KeyRange, Keys, Operation, Put, Query, Transaction};
 
@@ -30,7 +30,7 @@ impl Operation<'_> {
     #[doc(hidden)]
     #[must_use]
     pub const fn properties(&self) -> Option<Properties<'_>> {
-        // The match has no wildcard and no default values, so the compiler asks each question about a new operation.
+        // There is no wildcard or default, so a new operation does not compile until it declares every property.
         Some(match self {
             Self::Put(Put { key, value, lease, previous }) => Properties {
                 keys: Keys::One(key),

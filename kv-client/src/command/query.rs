@@ -1,4 +1,4 @@
-//! Reads of keys and ranges.
+//! Queries for a single key or a page of a range.
 
 use serde::{Deserialize, Serialize};
 

@@ -177,14 +177,14 @@ impl ResultWriter {
         self.bytes.len() + self.skipped
     }
 
-    /// Whether the results can have further values of this length.
+    /// Whether values of this length still fit into the results.
     #[doc(hidden)]
     #[must_use]
     pub const fn keeps(&self, bytes: usize) -> bool {
         self.skipped == 0 && self.bytes.len().saturating_add(bytes) <= self.kept
     }
 
-    /// Whether no value was only counted.
+    /// Whether every value was written, rather than only counted.
     #[doc(hidden)]
     #[must_use]
     pub const fn is_complete(&self) -> bool {

@@ -1,13 +1,12 @@
-//! The time limits of calls and attempts.
+//! Deadlines for calls and their individual attempts.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The longest time limit. The client shortens a longer limit to this length.
-const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+use crate::stall::MAX_TIMEOUT;
 
-/// A time limit. `length` is the original duration, which is kept for error messages.
+/// The end of a timeout. `length` is the original duration, kept for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Deadline {
     pub(crate) ends_at: Instant,
@@ -15,7 +14,7 @@ pub(crate) struct Deadline {
 }
 
 impl Deadline {
-    /// Creates a time limit that starts now.
+    /// Starts a timeout now.
     pub(crate) fn of(length: Duration) -> Self {
         Self::starting_at(Instant::now(), length)
     }

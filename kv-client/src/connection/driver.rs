@@ -92,8 +92,8 @@ pub(super) struct Driver {
     silent_until: Option<Instant>,
     /// How often in a row the node has missed `silent_until`.
     grace_periods: u32,
-    /// Expires at the earliest time limit of a request, or at `silent_until` if that is earlier.
-    /// The timer runs while `armed` is set.
+    /// Expires at the earliest timeout of a request, or at `silent_until` if that is earlier. The timer runs while
+    /// `armed` is set.
     timer: Pin<Box<Sleep>>,
     armed: bool,
 }
@@ -200,7 +200,7 @@ impl Driver {
         let request = Request { id: self.next_id, deadline_ms: caller.timeouts.node_millis(now), user, body };
         self.head.clear();
         self.head = postcard::to_extend(&request, mem::take(&mut self.head))
-            .expect("plain data written to memory cannot fail");
+            .expect("serializing to memory cannot fail");
         if let Err(too_long) = self.out.push(&self.head, [&tail]) {
             return caller.end(Err(Failed::not_sent(Problem::TooLong(too_long))));
         }
@@ -291,8 +291,8 @@ impl Driver {
         );
     }
 
-    /// Ends the requests that have reached their time limit. Returns an error if the node has sent
-    /// nothing for too long.
+    /// Ends the requests that have reached their deadline. Returns an error if the node has sent nothing for too
+    /// long.
     fn expire(&mut self) -> Result<(), Problem> {
         let now = Instant::now();
         let traffic = self.traffic();

@@ -1,4 +1,4 @@
-//! The handshake of a connection.
+//! The client side of the handshake: exchanges preambles and hello messages with a node.
 
 use bytes::BytesMut;
 use raft_net::frame::{FrameDecoder, WriteBuffer};

@@ -1,4 +1,4 @@
-//! Tells a slow leader from a replaced one.
+//! Checks whether an unresponsive leader is only slow, or was replaced.
 //!
 //! During a large transfer, a congested path and a hung node look the same on the connection. The driver asks the
 //! other nodes before it gives up, because a retry helps only if one of them has taken over.

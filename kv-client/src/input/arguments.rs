@@ -78,7 +78,7 @@ pub fn items(list: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
     list.into_iter().map(|item| trim(item.as_ref()).to_owned()).filter(|item| !item.is_empty()).collect()
 }
 
-/// Removes the carriage return that a file of variables with CRLF leaves at the end of a name or a password.
+/// Removes the trailing carriage return that a CRLF environment file leaves on a name or password.
 #[must_use]
 pub fn without_return(text: &str) -> String {
     text.strip_suffix('\r').unwrap_or(text).to_owned()

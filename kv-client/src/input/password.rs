@@ -18,7 +18,7 @@ pub fn terminal() -> io::Result<File> {
     File::options().read(true).write(true).open("/dev/tty")
 }
 
-/// Reads the new password of a user: twice from the terminal, or once from another standard input.
+/// Reads a new password: twice from a terminal, or once from redirected standard input.
 ///
 /// # Errors
 /// The input is empty or cannot be read, or the two passwords differ.
@@ -26,9 +26,10 @@ pub fn new(user: &str) -> io::Result<Secret> {
     let context = |what: &str, error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"));
     if !io::stdin().is_terminal() {
         return line(io::stdin().lock())
-            .map_err(|error| context("the new password from standard input", error));
+            .map_err(|error| context("cannot read the new password from standard input", error));
     }
-    let terminal = terminal().map_err(|error| context("the terminal for the new password", error))?;
+    let terminal =
+        terminal().map_err(|error| context("cannot open the terminal to ask for the new password", error))?;
     let password = ask(&terminal, &format!("New password of {user}: "))?;
     match password == ask(&terminal, "The same password again: ")? {
         true => Ok(password),

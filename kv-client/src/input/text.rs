@@ -31,8 +31,8 @@ enum Encoding {
 }
 
 impl Encoding {
-    /// Recognises the encoding by the first two bytes. Without a byte order mark, UTF-16 shows by the 0 byte
-    /// of a Latin character.
+    /// Detects the encoding from the first two bytes. Without a byte order mark, the zero byte of a Latin character
+    /// indicates UTF-16.
     const fn of(start: &[u8]) -> Option<Self> {
         match start {
             [] | [_] => None,
@@ -63,7 +63,7 @@ impl Decoder {
     /// Appends the next piece to `text`. An empty piece is the end of the input.
     ///
     /// # Errors
-    /// [`TextError::Utf16`]: the text is damaged.
+    /// [`TextError::Utf16`]: the input is not valid UTF-16.
     pub fn push(&mut self, piece: &[u8], text: &mut Vec<u8>) -> Result<(), TextError> {
         self.pending.extend_from_slice(piece);
         self.encoding = self.encoding.or(Encoding::of(&self.pending));

@@ -1,4 +1,4 @@
-//! Finds sizes and times that probably have a wrong unit, and suggests the intended one.
+//! Detects sizes and durations that probably have the wrong unit, and suggests the intended unit.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub fn time_warning(
         };
         return Some(format!("{name} {text} uses the unit M, which means months{question}"));
     }
-    // Where a long time can make sense, hours and days are no likely mistake.
+    // Where long durations are plausible, hours and days are probably intended.
     let is_intended = *plausible.end() >= HOUR && unit.starts_with(['h', 'd', 'w', 'y']);
     if time.is_zero() || plausible.contains(&time) || is_intended {
         return None;

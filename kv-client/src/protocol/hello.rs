@@ -17,12 +17,12 @@ pub struct ProtocolRange {
 }
 
 impl ProtocolRange {
-    /// The versions that this program supports. In version 2, the reply to a read can be longer than
+    /// The versions that this binary supports. In version 2, the reply to a read can be longer than
     /// [`FRAME_LIMITS`](crate::FRAME_LIMITS), so that it has space for each value of the store.
     pub const OURS: Self = Self { oldest: 1, newest: 2 };
 
-    /// The protocol of the programs whose data has format 0. These programs call it version 1, but their
-    /// hello lacks the field [`ClientHello::forward`].
+    /// The protocol of binaries with data format 0. They call it version 1, but their hello lacks
+    /// [`ClientHello::forward`].
     pub(crate) const FORMAT_0: Self = Self { oldest: 0, newest: 0 };
 
     /// Returns the newest version that both ranges contain, or `None` if they have no common
@@ -70,8 +70,8 @@ pub struct ClientHello {
 }
 
 impl ClientHello {
-    /// Returns the protocol versions that the sender of the encoded hello `head` supports, even if this
-    /// program cannot decode the rest. The hello of each version starts with this range.
+    /// Returns the protocol versions that the sender of the encoded hello `head` supports, even if this binary cannot
+    /// decode the rest. The hello of each version starts with this range.
     #[must_use]
     pub fn versions(head: &[u8]) -> Option<ProtocolRange> {
         match postcard::from_bytes(head).ok()? {
@@ -107,7 +107,7 @@ pub struct Welcome {
     pub cluster_id: Option<u128>,
     /// The id of the node, shown as 16 hex digits.
     pub node_id: u64,
-    /// The name of the node, which the operator has chosen.
+    /// The node's configured name.
     pub name: String,
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub struct LeaseStatus {
     /// The id of the lease.
     pub lease: u64,
-    /// The time to live after a renewal, in milliseconds.
+    /// The TTL after a renewal, in milliseconds.
     pub ttl_ms: u64,
     /// The time until the lease expires if it is not renewed again, in milliseconds.
     pub left_ms: u64,

@@ -32,8 +32,8 @@ pub struct WishedMember {
     pub peer_address: String,
     /// The address (`host:port`) for connections from clients.
     pub client_address: String,
-    /// The newest cluster version that the member supports. The leader records no more than the cluster version
-    /// for a new member, which then reports a newer one itself.
+    /// The newest cluster version that the member supports. For a new member, the leader caps this at the current
+    /// cluster version, and the member later reports its own.
     pub newest_version: u32,
     /// The requested role.
     pub role: WishedRole,

@@ -59,7 +59,7 @@ pub enum Answer {
     },
     /// The lease was renewed.
     LeaseRenewed {
-        /// The time to live in milliseconds, from the moment when the client sent the request.
+        /// The TTL in milliseconds, from the moment when the client sent the request.
         ttl_ms: u64,
     },
     /// Leases in ascending order of their ids. The reply's tail (its raw payload) contains a list of
@@ -104,7 +104,7 @@ pub enum Answer {
 pub struct Member {
     /// The id of the member, shown as 16 hex digits.
     pub id: u64,
-    /// The name of the member, which the operator has chosen.
+    /// The member's configured name.
     pub name: String,
     /// Whether the member is a voter. A member that is not a voter is a learner.
     pub voter: bool,
@@ -182,7 +182,7 @@ pub enum Refusal {
     /// The command needs a higher cluster version (the format version that all members support). Some members
     /// may still run a release that cannot apply the command.
     #[error(
-        "the command needs cluster version {needed}, and the cluster has {found}: upgrade the program of all members"
+        "the command needs cluster version {needed}, and the cluster has {found}: upgrade kvd on all members"
     )]
     NotSupportedYet {
         /// The version that the command needs.
@@ -207,7 +207,7 @@ impl Refusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Reason {
-    /// The time limit of the client has passed.
+    /// The timeout of the client has passed.
     #[error("the node could not serve the request in time")]
     DeadlinePassed,
     /// The node has lost its leadership.

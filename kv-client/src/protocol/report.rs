@@ -1,4 +1,4 @@
-//! The status of a node together with its problems as values.
+//! A node's status, with its health problems in structured form.
 
 use std::fmt;
 
@@ -109,7 +109,7 @@ impl NodeProblem {
 }
 
 impl fmt::Display for NodeProblem {
-    /// Released clients recognize a warning by the start of its line. The backup has a start of its own.
+    /// Released clients recognise a warning by its line prefix. Backup problems have their own prefix.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.severity == Severity::Warning && self.code != BACKUP_CODE {
             f.write_str(WARNING_NOTE)?;

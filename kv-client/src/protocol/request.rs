@@ -10,9 +10,9 @@ use crate::command::{AccessChange, Query, SessionTag, UserId};
 pub struct Request {
     /// The id of the request, which the reply repeats.
     pub id: u64,
-    /// The time limit of the request, in milliseconds after its arrival at the node. After this
-    /// time, the node replies with an error that states whether the request may still be applied.
-    /// The value 0 means the default time limit of the node.
+    /// The timeout of the request, in milliseconds after its arrival at the node. After this time, the node replies
+    /// with an error that states whether the request may still be applied. The value 0 means the default timeout of
+    /// the node.
     pub deadline_ms: u32,
     /// The user on whose behalf a node forwards the request, or `None` for the sender's own
     /// request. The receiver ignores this field unless the sender is a node.

@@ -29,9 +29,9 @@ pub struct NodeStatus {
     pub ancestors: Vec<String>,
     /// The id of the node as 16 hex digits.
     pub node_id: String,
-    /// The name of the node, which the operator has chosen.
+    /// The node's configured name.
     pub name: String,
-    /// The version of the node's program.
+    /// The version of the node's binary.
     pub program_version: String,
     /// The format version that all members support. It determines which commands and data formats the nodes
     /// may use.
@@ -79,7 +79,7 @@ impl NodeStatus {
     /// Encodes the status as JSON.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("texts and numbers are always JSON")
+        serde_json::to_vec(self).expect("strings and numbers always serialize")
     }
 
     /// Decodes a status from JSON.
@@ -215,14 +215,14 @@ pub struct StateHash {
 pub struct MemberStatus {
     /// The id of the member as 16 hex digits.
     pub node_id: String,
-    /// The name of the member, which the operator has chosen.
+    /// The member's configured name.
     pub name: String,
     /// Whether the member is a voter. A member that is not a voter is a learner.
     pub voter: bool,
     /// The role of the member.
     pub role: MemberRole,
-    /// The newest cluster version that the member allows. During the trial of an upgrade, its program supports a
-    /// newer one.
+    /// The newest cluster version that the member allows. During a trial upgrade, its binary supports a newer
+    /// version.
     pub newest_version: u32,
     /// The address (`host:port`) for connections from other members.
     pub peer_address: String,

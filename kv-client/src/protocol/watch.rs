@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{CommandError, Limits};
 
-/// Requests the next changes of the keys from `start` to `end`. The node answers as soon as one of
-/// these keys changes. If no key changes before the time limit of the request, the answer is empty.
+/// Requests the next changes of the keys from `start` to `end`. The node answers as soon as one of these keys
+/// changes. If no key changes before the deadline of the request, the answer is empty.
 ///
 /// [`Answer::Changes`](super::Answer::Changes) contains the `revision` and `after` for the next query. A
 /// client that uses these values receives each change once and in order, even if it switches to another node.

@@ -1,4 +1,4 @@
-//! The state of one call: its time limit, its attempts, and whether it may have been applied.
+//! The state of one call: its timeout, its attempts, and whether it may have been applied.
 //!
 //! Invariant (unknown stays unknown): If an attempt of a write may have been applied, the call
 //! returns [`Error::Unknown`] even after a later refusal. The result becomes definite only if a
@@ -23,7 +23,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(crate) struct Attempts {
     pub(crate) limit: Deadline,
-    /// The time limit of the next attempt.
+    /// The timeout of the next attempt.
     pub(crate) attempt_timeout: Duration,
     /// The user on whose behalf a node forwards the request. `None` for the client's own requests.
     pub(crate) user: Option<UserId>,
@@ -70,8 +70,7 @@ impl Attempts {
         body.is_write() && !self.is_read_only
     }
 
-    /// Returns the time limit of an attempt that starts at `now`. The attempt ends no later than
-    /// the call.
+    /// Returns the timeout of an attempt that starts at `now`. The attempt ends no later than the call.
     pub(crate) fn attempt(&self, now: Instant) -> Deadline {
         let attempt = Deadline::starting_at(now, self.attempt_timeout);
         if attempt.ends_at < self.limit.ends_at { attempt } else { self.limit }
@@ -96,8 +95,8 @@ impl Attempts {
         sleep_until(self.limit.ends_at.min(Instant::now() + pause)).await;
     }
 
-    /// Returns the error for a call that has reached its time limit. `trouble` is the reason why no
-    /// node serves requests, or `None` if the reason is unknown.
+    /// Returns the error for a call that has reached its deadline. `trouble` is the reason why no node serves
+    /// requests, or `None` if the reason is unknown.
     pub(crate) fn overdue(&self, trouble: Option<NodeError>) -> Error {
         let last = trouble.map(Box::new).or_else(|| self.last.clone());
         self.fail(Cause::DeadlinePassed { deadline: self.limit.length, last })

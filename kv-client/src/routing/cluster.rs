@@ -118,9 +118,9 @@ impl Cluster {
         self.view().serving(round)
     }
 
-    /// Chooses the node for the next attempt. The returned flag is true if the node is `View::serving`, the
-    /// node that currently gets the client's requests. The flag is false if the node is only a guess, made
-    /// while the client searches for a working node. Returns `None` when the time limit is reached.
+    /// Chooses the node for the next attempt. The returned flag is true if the node is `View::serving`, the node that
+    /// currently gets the client's requests. The flag is false if the node is only a guess, made while the client
+    /// searches for a working node. Returns `None` when the timeout is reached.
     pub(crate) async fn choose(&self, round: &mut Round, limit: Deadline) -> Option<(Arc<Node>, bool)> {
         loop {
             // Subscribes before checking the view, so that a notification in between is not lost.

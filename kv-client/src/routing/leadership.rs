@@ -1,4 +1,5 @@
-//! Finds the leader with status requests, where a misdirected write would waste a large upload.
+//! Finds the leader with status requests, to avoid uploading a large write to the wrong node. The *suspect* is the
+//! node whose replies are late.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Tests the errors of calls that exceed their time limit. The error of a write states whether the
-//! write may have been applied.
+//! Tests the errors of calls that exceed their deadline. The error of a write states whether the write may have been
+//! applied.
 
 use std::time::Duration;
 

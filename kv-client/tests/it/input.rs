@@ -1,4 +1,4 @@
-//! Tests that `kvctl` reads input as people write it, and that users' text stays text.
+//! Tests that `kvctl` parses input leniently and escapes user-supplied text in its output.
 
 use std::fs;
 use std::process::Command;

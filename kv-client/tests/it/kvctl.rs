@@ -219,7 +219,8 @@ fn a_command_that_no_node_serves_prints_the_reason_and_a_hint() {
     let said = get();
     let error = "error: not applied: no answer within 300ms: ";
     assert!(said.stderr.starts_with(error) && said.stderr.lines().count() == 2, "{said:?}");
-    said.says("this node knows of no leader").says("hint: enough voters answer, but none leads");
+    said.says("this node knows of no leader")
+        .says("hint: a quorum of voters is running, but there is no leader");
     bed.fake.state().nodes[1].note = Some("its disk is full".to_owned());
     get().says("hint: n1: its disk is full");
     for node in 1..3 {

@@ -149,7 +149,7 @@ async fn a_node_of_another_cluster_is_ignored() {
     let client = fake.client(&["n0", "n1"]).with_deadline(Duration::from_millis(250));
     client.get(b"k").await.unwrap_err();
     let error = client.status("n1").await.unwrap_err().to_string();
-    assert!(error.contains("n1: it belongs to cluster 00000000000000000000000000000bad"), "{error}");
+    assert!(error.contains("n1: the node belongs to cluster 00000000000000000000000000000bad"), "{error}");
     assert!(asked(&fake).iter().all(|&node| node != 1));
 }
 

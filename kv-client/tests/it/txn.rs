@@ -1,4 +1,4 @@
-//! Tests that `kvctl` uses its input, or says that it does not.
+//! Tests `kvctl txn` input, and that `kvctl` never silently ignores input.
 
 use std::fs::File;
 use std::io::Seek;

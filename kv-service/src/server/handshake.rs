@@ -1,4 +1,4 @@
-//! The start of a connection: detects the protocol and performs the handshake.
+//! The server side of a new client connection: detects the protocol, and performs the native handshake.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -60,7 +60,7 @@ pub(crate) enum Caller {
 pub(crate) enum Capacity {
     /// The connection is accepted.
     Free,
-    /// The node lacks memory for another client, but briefly serves the requests with which an operator frees some.
+    /// The node has no memory for another client, but briefly serves operator requests that free memory.
     NoMemory,
     /// The connection is refused. An HTTP client can still check the health of the node.
     Full { most: u32 },
@@ -219,7 +219,7 @@ async fn judge(
         return Err(HelloRefusal::Credentials { name, reason });
     }
     if !access.is_granted() {
-        let reason = "the client needs a certificate of the cluster's authority".to_owned();
+        let reason = "the client needs a certificate signed by the cluster's CA".to_owned();
         return Err(HelloRefusal::Credentials { name, reason });
     }
     if let Capacity::Full { most } = capacity {

@@ -1,4 +1,4 @@
-//! Requests the pages of `ls` and `history`, and shortens their cells.
+//! Shared by `ls` and `history`: fetches JSON pages from any node that will serve them, and formats table cells.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -23,10 +23,10 @@ use crate::pages::{self, Refused};
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const MEMBERS_DELAY: Duration = Duration::from_millis(300);
 
-/// A node with its page, or with a refusal of the user, which each node would repeat.
+/// A node's address, with either its page or an access error that every node would return.
 type Served = (String, Result<Vec<u8>>);
 
-/// Reads from the node that has served the last page, and otherwise from the first one that does.
+/// Sticks to the node that served the last page, and fails over to the first other node that responds.
 pub(crate) struct Reader<'a> {
     client: &'a Client,
     global: &'a Global,
@@ -72,7 +72,7 @@ impl<'a> Reader<'a> {
         };
         self.serving = Some(node);
         self.last_error.take();
-        serde_json::from_slice(&page?).context("the node's page is invalid")
+        serde_json::from_slice(&page?).context("cannot parse the node's response")
     }
 
     /// Returns the error that `get` would report, or else the last HTTP error.
@@ -107,7 +107,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Asks the endpoints at once, and soon the other members too.
+    /// Queries the endpoints immediately, and the other members after a short delay.
     async fn search(&self, path: &str) -> Result<Served> {
         let first_of = async |nodes: &[String]| {
             let asked = nodes.iter().map(|node| self.ask_until_served(node, path).boxed_local());
@@ -154,12 +154,12 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// A key as the value of a parameter.
+/// Percent-encodes a key for a query string.
 pub(crate) fn encoded(key: &[u8]) -> String {
     percent_encode(key, NON_ALPHANUMERIC).to_string()
 }
 
-/// Keeps the end of a long key, which tells it from its neighbours.
+/// Truncates a long key from the left, because the end distinguishes it from its neighbours.
 pub(crate) fn key_cell(key: &[u8], width: usize) -> String {
     let text = format::text(key);
     match text.chars().count().checked_sub(width + 1) {

@@ -1,4 +1,4 @@
-//! The commands of the program.
+//! The command-line definition. Doc comments in this file become the `--help` text.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Creates the clients of the program and closes their sessions.
+//! Builds clients from the connection options, and closes their sessions on exit.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
     let options = Options {
         deadline: global.timeout,
         attempt_timeout,
-        // The deadline ends the wait anyway, and a line of the shell can have a longer one.
+        // The call's deadline bounds the wait anyway, and a shell command can override `--timeout`.
         connect_timeout: global.timeout.max(defaults.deadline),
         exactly_once,
         endpoints_only: global.endpoints_only,
@@ -45,7 +45,7 @@ pub(crate) fn connector(args: &TlsArgs) -> Result<Arc<dyn Connector>> {
         (None, None) if tls_verify_host => return Err(Usage("--tls-verify-host needs --tls-ca").into()),
         (None, None) => return Ok(Arc::new(TcpConnector)),
         (Some(certificate), Some(key)) if may_encrypt => Some(Identity::from_files(certificate, key)),
-        _ => return Err(Usage("--tls-cert and --tls-key belong together, and need --tls-ca").into()),
+        _ => return Err(Usage("--tls-cert and --tls-key must be used together, and need --tls-ca").into()),
     };
     let mut options = TlsOptions::default();
     options.authority = tls_ca;

@@ -32,13 +32,13 @@ impl StatusResult {
     }
 }
 
-/// Whether a result comes from the address that was asked, or why a member's status has come another way.
+/// Whether a member's client address worked. If not, its status arrived by another route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
     Direct,
     /// The address has not answered in time.
     Late,
-    /// The address does not lead `kvctl` to the member.
+    /// The member cannot be reached at this address.
     Unreachable,
 }
 
@@ -57,7 +57,7 @@ fn answers(asked: &[StatusResult]) -> impl Iterator<Item = &NodeStatus> {
     asked.iter().flat_map(|node| &node.status)
 }
 
-/// Names the members that run, although they have not answered at their client addresses.
+/// Describes the members that are running but did not respond at their client addresses.
 pub(crate) fn out_of_reach(asked: &[StatusResult]) -> Option<String> {
     let symptoms = [
         (Reach::Unreachable, "do not work from this machine, as behind a port-forward"),
@@ -112,7 +112,7 @@ pub(crate) fn credentials_remedy(error: &NodeError) -> Option<&'static str> {
 /// Whether the node is reachable, but TLS or authentication failed.
 fn is_refusal(error: &NodeError) -> bool {
     match &error.problem {
-        // A socket never reports invalid data, and no connect reads the end of a stream. Only TLS does.
+        // Only TLS reports invalid data, or EOF while connecting. A plain socket never does.
         Problem::Unreachable(error) => {
             matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
         }
@@ -131,7 +131,7 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
             (None, Some(remedy)) => remedy,
             (None, None) => {
                 "check that kvd runs on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
-                 --etcdctl, kvctl reads the variables of etcdctl instead, and uses port 2379"
+                 --etcdctl, kvctl reads etcdctl's environment variables instead, and uses port 2379"
             }
             (Some(_), _) => "the nodes that answer belong to no cluster: kvctl status shows why",
         };
@@ -145,10 +145,10 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
     if leader.is_none() && voters.len() - down.len() < voters.len() / 2 + 1 {
         // Nodes that do not answer `kvctl` can still answer each other.
         let advice = if answers().any(|status| status.leader_id.is_some()) {
-            "a node that answers still names a leader, so try again"
+            "a reachable node still reports a leader, so try again"
         } else {
-            "restart the nodes that have stopped (the end of a node's log shows why); if nodes or their data are permanently lost, \
-             and not only out of reach of this machine, see kvd recover --help"
+            "restart the nodes that have stopped (the end of a node's log shows why); if nodes or their data are \
+             permanently lost, rather than just unreachable from this machine, see kvd recover --help"
         };
         return format!(
             "a majority of the {} voters must run, but there is no answer from {}: {advice}",
@@ -169,9 +169,13 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
     });
     match (problem, leader) {
         (Some((name, message)), _) => format!("{}: {}", printable(name), printable(message)),
-        (None, Some(leader)) => format!("{} leads: try again, or use a longer --timeout", printable(&leader.name)),
-        (None, None) => "enough voters answer, but none leads: try again; if that does not help, check that they can reach each \
-                         other's peer addresses"
-            .to_owned(),
+        (None, Some(leader)) => {
+            format!("{} leads: try again, or use a longer --timeout", printable(&leader.name))
+        }
+        (None, None) => {
+            "a quorum of voters is running, but there is no leader: try again; if that does not help, \
+         check that they can reach each other's peer addresses"
+                .to_owned()
+        }
     }
 }

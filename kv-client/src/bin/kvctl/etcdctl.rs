@@ -1,4 +1,4 @@
-//! The flag `--etcdctl`, with which `kvctl` finds its cluster as `etcdctl` does.
+//! `--etcdctl`: takes the connection settings from etcdctl's environment variables and flags.
 
 use std::env;
 use std::ffi::OsString;
@@ -11,14 +11,15 @@ use kv_client::tls::Servers;
 
 use crate::options::{Global, TlsArgs, endpoint};
 
-/// Schemes that ask for TLS, and the same ones without it.
+/// TLS URL schemes and their plaintext counterparts.
 const SCHEMES: [(&str, &str); 2] = [("https://", "http://"), ("unixs://", "unix://")];
 
 pub(crate) fn is_requested(words: &[OsString]) -> bool {
     words.iter().take_while(|word| *word != "--").any(|word| word == "--etcdctl")
 }
 
-/// Replaces the variables of `kvctl` by those of `etcdctl`, and accepts its certificate flags. Flags keep their priority.
+/// Reads etcdctl's environment variables instead of kvctl's, and accepts its certificate flags. Flags still take
+/// precedence.
 pub(crate) fn with_variables(command: Command) -> Command {
     let url = |text: &str| endpoint(&without_tls(trim(text))).map(|_| trim(text).to_owned());
     let variables = [
@@ -46,7 +47,7 @@ pub(crate) fn complete(global: &mut Global) -> Result<(), &'static str> {
     let wants_tls = SCHEMES.iter().any(|(secure, _)| has_scheme(secure));
     let wants_plain = has_scheme("http://");
     if wants_tls && wants_plain {
-        return Err("the endpoints have the schemes http and https (expected one of them)");
+        return Err("the endpoints mix http and https: use one scheme");
     }
     let tls = &mut global.tls;
     if wants_plain {

@@ -52,10 +52,10 @@ pub(crate) struct LockLost;
 
 /// Another program has the lock.
 #[derive(Debug, thiserror::Error)]
-#[error("another program has the lock")]
+#[error("another client holds the lock")]
 pub(crate) struct LockTaken;
 
-/// No leader was found within the time limit.
+/// No leader was found within the timeout.
 #[derive(Debug, thiserror::Error)]
 #[error("found no leader within {within:?}")]
 pub(crate) struct NoLeader {
@@ -70,7 +70,7 @@ pub(crate) struct NoSuchMember {
     pub(crate) members: Vec<String>,
 }
 
-/// The cluster has made the change, but the member has not caught up within the time limit.
+/// The cluster has made the change, but the member has not caught up within the timeout.
 #[derive(Debug, thiserror::Error)]
 #[error("not finished within {within:?}; the cluster continues without kvctl: {stands}")]
 pub(crate) struct NotFinished {
@@ -274,9 +274,9 @@ const fn node_hint(problem: &Problem) -> Option<&'static str> {
             "first restart the voters that do not answer, or remove or replace those that are permanently lost; --force \
              makes the change anyway",
         ),
-        Problem::Refused(Refusal::Access(AccessError::NoUser)) => Some(
-            "--user NAME logs in, and --password-file FILE contains the password; --etcdctl reads ETCDCTL_USER",
-        ),
+        Problem::Refused(Refusal::Access(AccessError::NoUser)) => {
+            Some("log in with --user NAME and --password-file FILE; --etcdctl reads ETCDCTL_USER")
+        }
         _ => None,
     }
 }

@@ -1,10 +1,7 @@
-//! Translates the commands and options of `etcdctl` that `kvctl` does not have.
+//! Suggests the `kvctl` equivalent when a user types an `etcdctl` command or option.
 
 const HINTS: &[(&str, &str)] = &[
-    (
-        "--cacert",
-        "use --tls-ca, and --tls-verify-host for certificates of etcd. --etcdctl reads ETCDCTL_CACERT",
-    ),
+    ("--cacert", "use --tls-ca, and --tls-verify-host for etcd certificates. --etcdctl reads ETCDCTL_CACERT"),
     ("--cert", "use --tls-cert. --etcdctl reads ETCDCTL_CERT"),
     ("--key", "use --tls-key. --etcdctl reads ETCDCTL_KEY"),
     ("--insecure-skip-tls-verify", "--etcdctl reads ETCDCTL_INSECURE_SKIP_TLS_VERIFY"),

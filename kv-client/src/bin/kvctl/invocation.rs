@@ -1,4 +1,4 @@
-//! Repeats the connection options of a command line, so that a printed command reaches the same cluster.
+//! Reconstructs the connection options, so that commands suggested in messages reach the same cluster.
 
 use std::os::unix::ffi::OsStrExt;
 

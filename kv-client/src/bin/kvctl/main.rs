@@ -1,4 +1,4 @@
-//! The program `kvctl`, the command-line client of the replicated key-value store.
+//! `kvctl`, the command-line client for `kvd`.
 //!
 //! The module `cli` defines the commands, `run` runs them, and each group of commands has its own
 //! module in `commands`. The module `exit` converts errors into messages and exit codes. The module `options` defines the

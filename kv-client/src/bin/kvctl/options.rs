@@ -1,4 +1,4 @@
-//! The options that many commands share: those of the connection, of reads, and of the shell.
+//! Options shared by many commands: connection, TLS, authentication, read consistency and the shell.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -116,9 +116,7 @@ pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
     let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains('/'));
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(1..)) => Ok(address.to_owned()),
-        _ => Err(
-            "expected HOST:PORT; --tls-ca encrypts the connection, and --etcdctl reads the URLs of etcdctl",
-        ),
+        _ => Err("expected HOST:PORT; --tls-ca encrypts the connection, and --etcdctl accepts etcdctl URLs"),
     }
 }
 
@@ -142,12 +140,12 @@ pub(crate) struct TlsArgs {
     /// name node.kvd
     #[arg(long, global = true, env = "KV_TLS_VERIFY_HOST")]
     pub(crate) tls_verify_host: bool,
-    /// Set if `--etcdctl` asks for TLS, which then needs no authority.
+    /// Set if `--etcdctl` requests TLS, in which case the CA file is optional.
     #[arg(skip)]
     pub(crate) servers: Option<Servers>,
 }
 
-/// The user of the program, if the cluster requires one.
+/// Authentication options.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct LoginArgs {
     /// User name, if authentication is enabled. Prompts for the password

@@ -1,5 +1,5 @@
-//! Prepares users' text for standard output. A terminal gets control characters as escapes, in each format. A pipe
-//! or a file gets the exact bytes.
+//! Writes keys and values to standard output. Control characters are escaped on a terminal, in every format. A pipe
+//! or file gets the exact bytes.
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};

@@ -1,4 +1,4 @@
-//! Requests the HTTP pages of a node.
+//! A minimal HTTP client for a node's *pages*: HTTP endpoints such as health probes, reports and snapshots.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -87,8 +87,7 @@ pub(crate) async fn request<'a>(
     subject: &'static str,
 ) -> Result<Download<'a>> {
     let server = Server { connector, global, endpoint };
-    let mut requests =
-        timeout(global.timeout, server.connect()).await.context("cannot connect in time")??;
+    let mut requests = timeout(global.timeout, server.connect()).await.context("timed out connecting")??;
     let mut request = Request::get(path).header(HOST, endpoint).header(TOOL_HEADER, "kvctl");
     if let Some(Credentials::Password { user, password }) = &global.login.credentials {
         let login = BASE64_STANDARD.encode(format!("{user}:{}", password.0));
@@ -141,7 +140,7 @@ pub(crate) async fn whole(mut response: Download<'_>) -> Result<Vec<u8>> {
 pub(crate) async fn next(response: &mut Download<'_>) -> Result<Option<Bytes>> {
     loop {
         let frame = poll_fn(|context| Pin::new(&mut response.body).poll_frame(context));
-        let frame = response.server.wait(frame).await.context("the node has stopped sending")?;
+        let frame = response.server.wait(frame).await.context("the node stopped sending")?;
         match frame.transpose()?.map(|frame| frame.into_data()) {
             None => return Ok(None),
             Some(Ok(data)) => return Ok(Some(data)),

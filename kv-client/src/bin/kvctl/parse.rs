@@ -1,5 +1,4 @@
-//! Parses a command line or a line of the shell, and warns about times that probably have a wrong unit, and about
-//! options without an effect.
+//! Parses a command line or shell line, and warns about implausible durations and ineffective options.
 
 use std::ffi::OsString;
 use std::time::Duration;

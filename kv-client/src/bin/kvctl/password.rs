@@ -1,4 +1,4 @@
-//! Reads the passwords of a login and of a new user.
+//! Reads passwords from a file, the terminal or standard input.
 
 use std::fs::File;
 use std::io::BufReader;

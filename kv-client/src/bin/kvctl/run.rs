@@ -61,7 +61,7 @@ const fn ends_with_signal(command: &Command) -> bool {
 
 /// Waits for the end of a command, or for a signal.
 async fn until_signal(is_normal: bool, work: impl Future<Output = Result<u8>>) -> Result<u8> {
-    let mut signals = Signals::new().context("cannot watch for signals")?;
+    let mut signals = Signals::new().context("cannot install signal handlers")?;
     tokio::select! {
         done = work => done,
         signal = signals.next() => match is_normal {

@@ -1,4 +1,4 @@
-//! The command `shell`, which runs many commands with one client.
+//! `kvctl shell`: runs many commands with one client.
 
 mod completion;
 mod editor;
@@ -74,7 +74,7 @@ impl Shell {
                 }
             }
             if commands.next().is_some() {
-                eprintln!("warning: the commands after the failed one have not run");
+                eprintln!("warning: a command failed, so the remaining commands were skipped");
             }
         }
     }
@@ -83,8 +83,8 @@ impl Shell {
     /// interrupted, so the task that handles the signal must restore the terminal.
     fn exit_when_terminated(&self, runtime: &Runtime) -> Result<()> {
         let _context = runtime.enter();
-        let mut signals = Signals::new().context("cannot watch for signals")?;
-        let terminal = tcgetattr(io::stdin()).context("cannot read the settings of the terminal")?;
+        let mut signals = Signals::new().context("cannot install signal handlers")?;
+        let terminal = tcgetattr(io::stdin()).context("cannot read the terminal settings")?;
         let (global, client) = (self.global.clone(), self.client.clone());
         runtime.spawn(async move {
             while signals.next().await != Stopped::Terminated {}

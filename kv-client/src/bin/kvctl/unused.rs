@@ -1,5 +1,4 @@
-//! Finds the options of a command line that have no effect. They cause a warning and not an error, because scripts
-//! can contain them.
+//! Detects options that have no effect. These only cause warnings, because existing scripts may pass them.
 
 use std::io::{self, IsTerminal};
 

@@ -27,8 +27,8 @@ use crate::protocol::{Answer, Body, WatchQuery};
 use crate::response::Response;
 use crate::routing::cluster::Cluster;
 
-/// The time limit of a watch request. If no watched key changes, the node sends an empty answer
-/// before the limit. A response that is still arriving may take longer.
+/// The timeout of a watch request. If no watched key changes, the node sends an empty answer before the limit. A
+/// response that is still arriving may take longer.
 const POLL: Duration = Duration::from_secs(10);
 
 /// How long a watch waits for a connection before it tries the next node. The connection keeps opening in the

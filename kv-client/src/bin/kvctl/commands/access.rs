@@ -1,4 +1,4 @@
-//! The commands `user`, `role` and `auth`, which control who may use the store.
+//! `kvctl user`, `role` and `auth`: manage authentication and RBAC.
 
 use std::io::{self, Write};
 
@@ -138,7 +138,7 @@ pub(crate) async fn auth(client: &Client, command: AuthCommand) -> Result<()> {
     Ok(client.change_access(change).await?)
 }
 
-/// Returns the command that creates what `auth enable` lacks.
+/// Returns the command that creates the missing prerequisite of `auth enable`.
 pub(crate) fn remedy(global: &Global, error: &anyhow::Error) -> Option<String> {
     let Error::NotApplied(Cause::Refused(refused)) = error.downcast_ref()? else { return None };
     let command = match refused.problem {
@@ -149,7 +149,7 @@ pub(crate) fn remedy(global: &Global, error: &anyhow::Error) -> Option<String> {
     Some(global.subcommand(command))
 }
 
-/// Resolves the names of `--role`. A missing role fails as its grant would, but before the user exists.
+/// Resolves the `--role` names, so that a missing role fails before the user is created.
 async fn existing_roles(client: &Client, global: &Global, written: Vec<String>) -> Result<Vec<String>> {
     if written.is_empty() {
         return Ok(written);
@@ -222,7 +222,7 @@ fn list_users(list: &AccessList, global: &Global) -> Result<()> {
     writeln!(out, "{}", format::table(["USER", "ROLES"], rows))?;
     if !list.enabled {
         let enable = global.subcommand("auth enable");
-        eprintln!("Access control is off: every client may do everything. To turn it on, run {enable}");
+        eprintln!("Authentication is disabled, so every client has full access. To enable it, run {enable}");
     }
     Ok(())
 }

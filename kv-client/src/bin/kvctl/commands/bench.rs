@@ -1,5 +1,4 @@
-//! The command `bench`. A fixed number of callers send requests. Each caller waits for an answer
-//! before it sends the next request.
+//! `kvctl bench`: a closed-loop benchmark. Each *caller* is a task with one request in flight.
 
 mod background;
 
@@ -133,7 +132,7 @@ pub(crate) async fn bench(clients: &mut Vec<Client>, global: &Global, args: Benc
         .map(|(_, client)| call(client.clone(), Arc::clone(&load)))
         .collect();
     while let Some(joined) = callers.join_next().await {
-        joined.context("a caller")?;
+        joined.context("a benchmark task failed")?;
     }
     background.stop().await?;
     let mut tally = load.tally.lock().expect("all callers are done");

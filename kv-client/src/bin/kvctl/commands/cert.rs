@@ -1,5 +1,4 @@
-//! The command `cert`, which creates certificates for TLS. One directory contains the certificate
-//! authority and all certificates that the authority has signed.
+//! `kvctl cert`: issues TLS certificates. One directory holds the CA and every certificate that it signed.
 
 use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
@@ -21,7 +20,7 @@ use rcgen::{
 const CA_NAME: &str = "kvd authority";
 const AUTHORITY_FILE: &str = "ca";
 
-/// The number of days for which the authority's certificate is valid.
+/// The lifetime of the CA certificate.
 const CA_DAYS: u32 = 3650;
 
 /// Certificates are backdated by this time, so that a machine with a slow clock accepts them at once.
@@ -93,7 +92,7 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     save(&dir, &name, &params.signed_by(&key, &issuer)?.pem(), &key)
 }
 
-/// A certificate is valid only as long as its authority, and it gets the issuer [`CA_NAME`].
+/// Checks that the CA's name is [`CA_NAME`], the issuer of new certificates, and that it does not expire too soon.
 fn check_authority(dir: &Path, days: u32) -> Result<()> {
     let [path, _] = files(dir, AUTHORITY_FILE);
     let found = expiries_in(&path);
@@ -102,25 +101,25 @@ fn check_authority(dir: &Path, days: u32) -> Result<()> {
     let Some(end) = own.map(|authority| authority.at).max() else {
         ensure!(
             found.is_empty(),
-            "{path} is not an authority of kvctl: sign with the tool that has created it, or choose another --dir"
+            "{path} is not a CA created by kvctl: sign with the tool that created it, or choose another --dir"
         );
         return Ok(());
     };
     let Ok(left) = end.duration_since(SystemTime::now()) else {
         bail!(
-            "the authority {path} has expired: create a new one with another --dir, and give it to all nodes and clients"
+            "the CA {path} has expired: create a new CA with another --dir, and install it on all nodes and clients"
         );
     };
     if left < DAY * days {
         let left = left.as_secs() / DAY.as_secs();
         eprintln!(
-            "warning: the authority {path} expires in {left} days, and the new certificate ends with it"
+            "warning: the CA {path} expires in {left} days, and the new certificate will stop working then"
         );
     }
     Ok(())
 }
 
-/// Reads the key of the authority, or creates the authority.
+/// Loads the CA key, creating the CA if necessary.
 fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
     let mut params = params(CA_NAME, Vec::new(), CA_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -131,7 +130,7 @@ fn authority(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             ensure!(
                 !certificate.exists(),
-                "{} is missing. It is the key of the authority, which signs all certificates of the cluster",
+                "{} is missing. This CA key is needed to sign the cluster's certificates",
                 path.display()
             );
             let key = KeyPair::generate()?;
@@ -177,7 +176,7 @@ mod tests {
 
     #[test]
     fn an_expired_or_foreign_authority_signs_nothing() {
-        for (name, reason) in [(CA_NAME, "has expired"), ("other", "not an authority of kvctl")] {
+        for (name, reason) in [(CA_NAME, "has expired"), ("other", "not a CA created by kvctl")] {
             let dir = tempfile::tempdir().unwrap();
             let key = KeyPair::generate().unwrap();
             let mut expired = params(name, Vec::new(), 0).unwrap();

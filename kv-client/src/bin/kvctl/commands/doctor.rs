@@ -1,5 +1,4 @@
-//! The command `doctor`, which measures all nodes for a few seconds, and names each problem with
-//! its remedy.
+//! `kvctl doctor`: samples all nodes for a few seconds, and prints each problem with its remedy.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,8 +22,8 @@ use crate::options::Global;
 /// An fsync that takes longer than this is reported as slow.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
-/// A stage of a write (queue, disk, quorum or apply) that takes longer than this time counts as slow. The
-/// quorum stage also gets the time that the distance between the voters explains.
+/// The latency above which a write stage (queue, disk, quorum or apply) is slow. The quorum stage is also allowed the
+/// network latency between voters.
 const SLOW_STAGE: Duration = Duration::from_millis(20);
 
 /// A node counts as starved of CPU time if its timers often fire late by more than this time.
@@ -102,7 +101,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let mut findings = unreachable(&after, &global.endpoints);
     if let Some(problem) = diagnosis::out_of_reach(&after) {
         let is_direct = |node: &StatusResult| node.status.is_ok() && node.reach == Reach::Direct;
-        // A machine that reaches further members should reach all of them.
+        // If this machine can reach members beyond its endpoints, it should be able to reach them all.
         if after.iter().any(|node| is_direct(node) && !global.endpoints.contains(&node.address)) {
             let remedy = "Check the advertised client addresses, and the firewall.";
             findings.push(Finding::new(None, problem, remedy));
@@ -117,7 +116,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
         let problem = if answering.is_some() { "The cluster has no leader" } else { "No node answers" };
         println!("{problem}: {remedy}\n");
     }
-    // A trial is the operator's choice, so it is no finding.
+    // A trial upgrade is deliberate, so it is not reported as a problem.
     let finish = global.subcommand("upgrade finish");
     if let Some(notice) = upgrade::notice(nodes.iter().map(|node| &node.after), &finish) {
         println!("{}\n", printable(&notice));
@@ -135,7 +134,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     Ok(Kind::Other.into())
 }
 
-const LOOK_UP: &str = "The table in troubleshooting.md leads from this text to the steps.";
+const LOOK_UP: &str = "Look up this message in troubleshooting.md.";
 
 /// Names the users whose passwords would not work after a move to etcd.
 async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding> {
@@ -233,7 +232,7 @@ fn examine(nodes: &[Measured]) -> Vec<Finding> {
     findings
 }
 
-/// Names a member that has lacked entries of the leader during the whole measurement, and has stored none of them.
+/// Reports a member that lagged behind the leader throughout the measurement without making progress.
 fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
     let before = leader.before.members.iter().find(|before| before.node_id == member.node_id)?;
     let (has, commit_index) = (member.match_index?, leader.after.log.commit_index);
@@ -246,8 +245,8 @@ fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Opti
             "makes no progress: it has acknowledged no entry after {has} to the leader {}, which has committed entry {commit_index}",
             leader.after.name
         ),
-        remedy: "Check that the node runs, that its disk works, and that it and the leader reach each other's peer \
-                 addresses, also with large packets (MTU). If it receives a large snapshot, wait.".to_owned(),
+        remedy: "Check that the node is running, that its disk works, and that it and the leader can reach each \
+         other's peer addresses, even with large packets (MTU). If the node is receiving a large snapshot, wait.".to_owned(),
     })
 }
 
@@ -298,11 +297,11 @@ fn node_findings(node: &Measured) -> Vec<Finding> {
     find(
         sync > SLOW_SYNC && !node.is_starved(),
         problem,
-        "Use a faster disk, or keep other programs away from it.",
+        "Use a faster disk, or move other workloads off this disk.",
     );
     let delay = node.quantile(times::DELAY, 0.9);
     let problem = format!("the process gets too little CPU time: its task often runs {delay:.0?} late");
-    find(node.is_starved(), problem, "Give the node more CPU time, or move other programs away.");
+    find(node.is_starved(), problem, "Give the node more CPU time, or move other workloads off its machine.");
     let needed = (2 * store.bytes).max(disk.size_bytes / 20);
     let problem = format!("the disk has only {} MB free", disk.free_bytes >> 20);
     find(disk.size_bytes > 0 && disk.free_bytes < needed, problem, "Add disk space, or delete keys.");
@@ -338,15 +337,15 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
             let problem = format!("--{name} differs: {values}");
             let remedy = match name.as_str() {
                 upgrade::SETTING => {
-                    "Give all nodes the setting. The upgrade becomes final when no member has it."
+                    "Set this option on all nodes. The upgrade becomes final once no member has it set."
                 }
                 "token-ttl" => {
-                    "Restart the nodes one after the other with the same value (etcd's --auth-token-ttl)."
+                    "Do a rolling restart with the same value on every node (etcd's --auth-token-ttl)."
                 }
                 "memory-limit" => {
-                    "Give all nodes the same memory. The cluster holds what a majority can hold."
+                    "Give all nodes the same memory. The store is limited to what fits on a quorum of nodes."
                 }
-                _ => "Restart the nodes one after the other with the same value.",
+                _ => "Do a rolling restart with the same value on every node.",
             };
             findings.push(Finding::new(None, problem, remedy));
         }
@@ -357,7 +356,7 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
     }
     if let Some(versions) = different(nodes, |status| Some(status.program_version.clone())) {
         let problem = format!("the nodes run different versions: {versions}");
-        let remedy = "Complete the upgrade, or the return to the old version.";
+        let remedy = "Finish the upgrade or rollback.";
         findings.push(Finding::new(None, problem, remedy));
     }
     findings
@@ -392,8 +391,9 @@ fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> O
             "the network between {} and {} is slow: an answer takes {round_trip:.0?}",
             leader.after.name, member.name
         ),
-        remedy: "Check the network. If the distance is long, use a longer --election-timeout on all nodes."
-            .to_owned(),
+        remedy:
+            "Check the network. If the nodes are far apart, use a longer --election-timeout on all nodes."
+                .to_owned(),
     })
 }
 

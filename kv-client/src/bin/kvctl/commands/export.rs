@@ -1,4 +1,4 @@
-//! The command `export`, which writes all pairs as JSON lines.
+//! `kvctl export`: writes key-value pairs as JSON Lines.
 
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! The command `health`, which sends the probe of a supervisor.
+//! `kvctl health`: sends a liveness or readiness probe to each endpoint.
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -22,8 +22,10 @@ pub(crate) async fn health(global: &Global, args: &HealthArgs) -> Result<u8> {
     let path = if args.ready { "/readyz" } else { "/livez" };
     let mut code = 0;
     for endpoint in &global.endpoints {
-        let probe =
-            timeout(global.timeout, pages::request(&*connector, global, endpoint, path, "a good result"));
+        let probe = timeout(
+            global.timeout,
+            pages::request(&*connector, global, endpoint, path, "a healthy response"),
+        );
         match probe.await.context("no answer in time").flatten() {
             Ok(_) => println!("{} is {}", printable(endpoint), if args.ready { "ready" } else { "alive" }),
             Err(error) => {

@@ -1,4 +1,4 @@
-//! The command `history`.
+//! `kvctl history`: lists recent changes to a key or prefix, and suggests commands to undo deletes.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
@@ -159,8 +159,8 @@ fn search_for_deletes(global: &Global, args: &HistoryArgs) -> String {
     }
 }
 
-/// Says how to undo the newest delete and each deleted namespace. Puts get no offer, because on a busy cluster the
-/// newest put is a heartbeat.
+/// Prints undo commands for the newest delete and each deleted namespace. Puts are left out, because on a busy
+/// cluster the newest put is a heartbeat.
 fn offer_undo(global: &Global, revisions: &[Revision]) {
     let namespaces: BTreeSet<_> = revisions.iter().filter_map(deleted_namespace).collect();
     for name in namespaces {
@@ -176,7 +176,7 @@ fn offer_undo(global: &Global, revisions: &[Revision]) {
     }
 }
 
-/// Kubernetes deletes one key per revision, so a revision with more keys is another kind of mistake.
+/// Kubernetes deletes one key per revision, so a multi-key revision is not a namespace deletion.
 fn deleted_namespace(found: &Revision) -> Option<&str> {
     let [only] = &found.first[..] else { return None };
     let name = str::from_utf8(&only.key.0).ok()?.strip_prefix(NAMESPACES)?;

@@ -1,5 +1,5 @@
-//! The command `import`, which reads JSON lines and writes many keys at the same time. With
-//! `--from-etcd`, the submodule `etcd` copies the keys from a running etcd instead of a file.
+//! `kvctl import`: loads key-value pairs from a file with concurrent puts. The `etcd` submodule implements
+//! `--from-etcd`.
 
 mod etcd;
 mod etcdctl;
@@ -68,7 +68,7 @@ enum Input {
 }
 
 impl Input {
-    /// Also returns the length, if the progress can refer to it.
+    /// Also returns the input size for the progress bar, if known.
     async fn open(global: &Global, path: &Path, format: InputFormat) -> Result<(Self, Option<u64>)> {
         let name = || path.display().to_string();
         let file = if path == Path::new("-") {
@@ -95,7 +95,7 @@ impl Input {
         Ok((Self::Lines(Pairs { lines, parsed: VecDeque::new(), number: 0, is_all_base64: true }), total))
     }
 
-    /// Returns the next key and value, after the number of their line, or of their pair in the output of etcdctl.
+    /// Returns the next pair with its position: a line number, or an ordinal in etcdctl's output.
     async fn next(&mut self) -> Result<Option<(u64, Pair)>> {
         match self {
             Self::Lines(pairs) => {
@@ -147,7 +147,7 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
     Ok(())
 }
 
-/// An export can have the longer keys and values of the etcd API.
+/// Falls back to a wide transaction, because the etcd API allows longer keys and values than a plain put.
 async fn put(client: &Client, key: &[u8], value: &[u8]) -> Result<(), kv_client::Error> {
     if key.len() <= MAX_KEY_BYTES && value.len() <= MAX_VALUE_BYTES {
         return client.put(key, value).await.map(drop);
@@ -315,14 +315,16 @@ fn explain(line: &[u8], error: jsonl::LineError) -> anyhow::Error {
         Err(encoding) => encoding.into(),
         Ok(text) if text.starts_with('[') => {
             anyhow!(
-                "not a pair: the input is a JSON array (expected one pair in each line): convert it with jq -c '.[]'"
+                "not a pair: the input is a JSON array (expected one pair per line): convert it with jq -c '.[]'"
             )
         }
         Ok(text) if text.starts_with(r#"{"header":"#) => {
             anyhow!("not a pair: this is the output of etcdctl: add --format etcdctl")
         }
         Ok("{") => {
-            anyhow!("not a pair: the object has several lines (expected one): convert the input with jq -c .")
+            anyhow!(
+                "not a pair: the object spans several lines (expected one): convert the input with jq -c ."
+            )
         }
         Ok(_) => error.into(),
     }

@@ -1,4 +1,4 @@
-//! The command `leader`.
+//! `kvctl leader move`: transfers leadership to another voter.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! The command `lease`.
+//! `kvctl lease`: grants, renews, revokes and lists leases.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -61,8 +61,7 @@ pub(crate) fn time_to_live(text: &str) -> Result<Duration, humantime::DurationEr
 
 /// Parses the id of a lease.
 pub(crate) fn id(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(trim(text), 16)
-        .map_err(|error| format!("expected an id in hexadecimal digits: {error}"))
+    u64::from_str_radix(trim(text), 16).map_err(|error| format!("expected a hexadecimal lease ID: {error}"))
 }
 
 pub(crate) async fn lease(client: &Client, output: Option<Format>, command: LeaseCommand) -> Result<()> {

@@ -1,4 +1,4 @@
-//! The commands `lock` and `elect`.
+//! `kvctl lock` and `elect`: hold a distributed lock, optionally while running a command, or campaign in an election.
 
 mod job;
 
@@ -70,7 +70,7 @@ pub(crate) struct ElectArgs {
 }
 
 pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
-    let mut signals = Signals::exclusive().await.context("cannot watch for signals")?;
+    let mut signals = Signals::exclusive().await.context("cannot install signal handlers")?;
     let lock = tokio::select! {
         biased;
         signal = signals.next() => return Ok(Kind::from(signal).into()),
@@ -93,7 +93,7 @@ pub(crate) async fn lock(client: &Client, args: LockArgs) -> Result<u8> {
         _ = signals.next() => {}
         released = lock.release() => if let Err(error) = released {
             let error = error.to_string();
-            eprintln!("warning: cannot release the lock, so it is free only after its time to live: {}", printable(&error));
+            eprintln!("warning: cannot release the lock, so it stays held until its TTL expires: {}", printable(&error));
         },
     }
     Ok(code)

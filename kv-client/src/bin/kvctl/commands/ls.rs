@@ -1,4 +1,4 @@
-//! The command `ls`.
+//! `kvctl ls`: lists keys like a directory, treating slashes as separators.
 
 use std::io::{self, BufWriter, Write};
 

@@ -1,4 +1,4 @@
-//! The command `member`, which lists and changes the members of the cluster.
+//! `kvctl member`: lists members and makes membership changes.
 //!
 //! The leader makes each change with one or two log entries, so a change takes effect completely or
 //! not at all. To add a node, `kvctl` asks the node for its id, sends the change to the leader, and

@@ -1,4 +1,4 @@
-//! The command `get`.
+//! `kvctl get`: prints one value, or the keys with a prefix.
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 

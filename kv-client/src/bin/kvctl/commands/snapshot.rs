@@ -1,4 +1,4 @@
-//! The command `snapshot save`, which downloads a backup of the store over HTTP.
+//! `kvctl snapshot save`: downloads a backup of the store over HTTP.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -40,10 +40,10 @@ pub(crate) async fn snapshot(global: &Global, command: SnapshotCommand) -> Resul
             Err(error) => last_error = Some(error.context(endpoint.clone())),
         }
     }
-    let error = last_error.context("there is no endpoint")?;
+    let error = last_error.context("no endpoint was given")?;
     if !allow_stale && error.downcast_ref().is_some_and(|refused: &Refused| refused.status.is_server_error())
     {
-        eprintln!("hint: if the cluster has lost its majority, --allow-stale saves the data of the node");
+        eprintln!("hint: if the cluster has lost its quorum, --allow-stale saves the node's local data");
     }
     Err(error)
 }
@@ -56,7 +56,7 @@ pub(crate) async fn locked_out_users(global: &Global, endpoint: &str) -> Option<
 
 async fn save(mut response: Download<'_>, path: &Path) -> Result<()> {
     let started = Instant::now();
-    let total = response.remaining().context("the node does not announce the length")?;
+    let total = response.remaining().context("the node's response has no Content-Length")?;
     let mut file = NewFile::create(path)?;
     let (bar, mut saved) = (progress::bytes(Some(total)), 0);
     while let Some(part) = next(&mut response).await? {

@@ -1,4 +1,4 @@
-//! The command `status`, which compares the status of all nodes.
+//! `kvctl status`: compares the status of all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};

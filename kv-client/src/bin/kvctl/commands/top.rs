@@ -1,4 +1,4 @@
-//! The command `top`, which shows what fills the store and which clients cause the load.
+//! `kvctl top`: shows the largest prefixes and the busiest clients.
 
 use std::io::{self, Write};
 
@@ -38,7 +38,7 @@ enum Measure {
     Watches,
 }
 
-/// The places of the tables in the report.
+/// Where each table is in the JSON report.
 const TABLES: [&str; 4] = ["/store/prefixes", "/prefixes", "/clients", "/connections"];
 
 pub(crate) async fn top(client: &Client, global: &Global, args: TopArgs) -> Result<()> {
@@ -60,7 +60,7 @@ pub(crate) async fn top(client: &Client, global: &Global, args: TopArgs) -> Resu
 /// Returns the report of the first endpoint that has one. Each node reports on the whole cluster.
 async fn ask(client: &Client, global: &Global, limit: u8) -> Result<Value> {
     let (connector, path) = (connector(&global.tls)?, format!("/top?limit={limit}"));
-    // A report can take long, so its time limit cannot detect a node that hangs. The status can.
+    // A report can be slow, so a status request detects a hung node instead.
     let statuses = global
         .endpoints
         .iter()
@@ -70,8 +70,9 @@ async fn ask(client: &Client, global: &Global, limit: u8) -> Result<Value> {
     let mut first_error = None;
     for endpoint in [first].into_iter().chain(global.endpoints.iter().filter(|endpoint| *endpoint != first)) {
         let report = async {
-            let response = pages::request(&*connector, global, endpoint, &path, "its counts").await?;
-            serde_json::from_slice(&pages::whole(response).await?).context("the node's report is no JSON")
+            let response = pages::request(&*connector, global, endpoint, &path, "its usage report").await?;
+            serde_json::from_slice(&pages::whole(response).await?)
+                .context("the node's report is not valid JSON")
         };
         let error = match report.await {
             Ok(report) => return Ok(report),
@@ -81,14 +82,15 @@ async fn ask(client: &Client, global: &Global, limit: u8) -> Result<Value> {
                     .is_some_and(|refused: &Refused| refused.status == StatusCode::NOT_FOUND) =>
             {
                 anyhow!(
-                    "the node runs an older release of kvd, which counts no clients: upgrade it, or ask another node"
+                    "the node runs an older release of kvd, which has no client statistics: upgrade it, or ask \
+                     another node"
                 )
             }
             Err(error) => error,
         };
         first_error.get_or_insert(error.context(endpoint.clone()));
     }
-    Err(first_error.context("there is no endpoint")?)
+    Err(first_error.context("no endpoint was given")?)
 }
 
 fn sort(report: &mut Value, measure: &str) {

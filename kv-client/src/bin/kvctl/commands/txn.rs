@@ -1,4 +1,4 @@
-//! The command `txn`.
+//! `kvctl txn`: runs a transaction given as `--if`, `--then` and `--else`, or in etcdctl's syntax on standard input.
 
 mod quotes;
 mod script;
@@ -99,8 +99,7 @@ async fn read_input(global: &Global) -> Result<String> {
     let is_terminal = io::stdin().is_terminal();
     if is_terminal {
         eprintln!(
-            "Enter the comparisons, the operations for success, and the operations for failure. An empty line ends \
-             each list."
+            "Enter the comparisons, the success operations, and the failure operations. An empty line ends each list."
         );
     }
     let mut lines = Lines::new(BufReader::new(tokio::io::stdin().take(MAX_INPUT_BYTES + 1)));
@@ -147,7 +146,7 @@ fn words(text: &str) -> Result<Vec<String>, InvalidStep> {
     let commands = words::commands(text.trim_start_matches('\u{feff}'))
         .and_then(|commands| <[_; 1]>::try_from(commands).ok());
     let Some([words]) = commands else { return Err(InvalidStep(text.to_owned())) };
-    let text = |word: OsString| word.into_string().expect("the words of a text are text");
+    let text = |word: OsString| word.into_string().expect("splitting UTF-8 yields UTF-8");
     Ok(words.into_iter().map(text).collect())
 }
 

@@ -1,4 +1,5 @@
-//! The command `undo`, which writes earlier values back into the running cluster.
+//! `kvctl undo`: writes earlier values back into the running cluster. The unwanted changes are the *mistake*. A
+//! *plan* reverses them with one *step* per key.
 //!
 //! A `source` turns the history or the backup into a stream of steps. A dry run only prints them. With `--yes`, all
 //! steps go to a `plan_file` before the first write, because the undo's own writes can compact the history.

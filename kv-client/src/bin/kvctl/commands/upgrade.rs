@@ -1,4 +1,5 @@
-//! The command `upgrade`, and the state of an upgrade on trial.
+//! `kvctl upgrade finish`, and notices about trial upgrades. During a trial, nodes run the new binary but keep the
+//! old cluster version, so that they can still roll back.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -34,19 +35,20 @@ pub(crate) enum UpgradeCommand {
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Trial {
     cluster_version: u32,
-    /// The version to which the upgrade leads.
+    /// The cluster version after the upgrade.
     newest_version: u32,
     /// The names of the nodes that have the setting.
     held_by: BTreeSet<String>,
 }
 
 impl Trial {
-    /// Returns `None` unless one of these nodes holds a cluster version below that of its program.
+    /// Returns `None` unless a node is holding the cluster version below what its binary supports.
     pub(crate) fn of<'a>(nodes: impl Iterator<Item = &'a NodeStatus> + Clone) -> Option<Self> {
         // A node that lags, or that waits to be added, has an older version.
         let cluster_version = nodes.clone().map(|node| node.cluster_version).max()?;
         let holders = nodes.filter(|node| {
-            // A node that has run without the setting holds nothing until it has taken its report back.
+            // A node that ran without the setting holds the version back only after it retracts the version it
+            // reported.
             let holds = |member: &MemberStatus| {
                 member.node_id == node.node_id && member.newest_version <= cluster_version
             };
@@ -94,8 +96,9 @@ pub(crate) fn notice<'a>(
         return None;
     }
     Some(format!(
-        "The upgrade becomes final with the new kvd on {}, and the old kvd then refuses to start. To keep the way back, \
-         first restart each upgraded node with KV_UPGRADE_TRIAL=true, and give the others that variable too.",
+        "The upgrade becomes final with the new kvd on {}, and the old kvd then refuses to start. To be able to \
+         roll back, first restart each upgraded node with KV_UPGRADE_TRIAL=true, and set that variable on the other \
+         nodes too.",
         old.join(", ")
     ))
 }
@@ -107,7 +110,7 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
     let nodes: Vec<_> = asked.into_iter().filter_map(|node| node.status.ok()).collect();
     let (before, version) = (leader.cluster_version, common_version(&leader, &nodes)?);
     if version > before {
-        // All versions rise in one entry, because a node on trial takes back a version above that of the cluster.
+        // Raise all versions in one entry, because a node on trial retracts any version above the cluster's.
         let raise = |member: &MemberStatus| {
             parse_id(&member.node_id).map(|id| MemberChange::Upgrade { id, newest_version: version })
         };
@@ -117,7 +120,7 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
         if Roster::of(client, global).await?.leader.cluster_version < version {
             changed?;
             return Err(
-                TrialContinues("the members have changed meanwhile: repeat the command".into()).into()
+                TrialContinues("the membership changed concurrently: rerun the command".into()).into()
             );
         }
     }
@@ -132,7 +135,7 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
     Ok(())
 }
 
-/// Returns the newest cluster version of the running programs, if all members have the same.
+/// Returns the newest cluster version that the running binaries support, if all members agree.
 fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, TrialContinues> {
     // No member can raise the version alone, so those that do not answer make no difference here.
     if !nodes.is_empty() && nodes.iter().all(|node| node.newest_version <= leader.cluster_version) {
@@ -142,10 +145,10 @@ fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, Tria
     for MemberStatus { node_id, name, client_address, .. } in &leader.members {
         let node = nodes.iter().find(|node| node.node_id == *node_id).ok_or_else(|| {
             TrialContinues(match client_address.as_str() {
-                "" => format!("{name} has not started, so its program is unknown: start or remove that member"),
+                "" => format!("{name} has not started, so its kvd version is unknown: start or remove that member"),
                 address => format!(
-                    "{name} does not answer at {address}, so its program is unknown: start that member, or run the \
-                     command on a machine that reaches it"
+                    "{name} does not answer at {address}, so its kvd version is unknown: start that member, or run \
+                     the command on a machine that reaches it"
                 ),
             })
         })?;

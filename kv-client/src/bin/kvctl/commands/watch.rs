@@ -1,4 +1,4 @@
-//! The command `watch`.
+//! `kvctl watch`: prints changes as they happen, or runs a shell command for each change.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
@@ -138,7 +138,7 @@ async fn execute(command: &OsStr, revision: u64, change: &Change) -> Result<()> 
         shell.env("KV_VALUE", OsStr::from_bytes(value));
     }
     let mut shell = shell.spawn().context("cannot start sh")?;
-    let mut input = shell.stdin.take().expect("it is piped");
+    let mut input = shell.stdin.take().expect("stdin is piped");
     let status = tokio::select! {
         status = shell.wait() => status?,
         // Write errors are ignored, because the command does not have to read its input.

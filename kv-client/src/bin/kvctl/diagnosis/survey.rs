@@ -1,7 +1,7 @@
-//! Requests the status of all nodes: directly, or else through a node that has answered.
+//! Collects the status of all nodes, directly or relayed through a reachable node.
 //!
-//! Every request may take `--timeout`. A hung member must not cost each command that long, so the survey stops
-//! waiting for a late member once a node reports that the member does not answer its peers either.
+//! Each request may take up to `--timeout`. To keep a hung member from delaying every command, the survey stops
+//! waiting once another node reports that the member is unresponsive to its peers too.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -79,7 +79,7 @@ impl<'a> Survey<'a> {
     /// Waits for one result, and asks the members that it lists. Returns false if none is pending. Cancel-safe.
     async fn receive(&mut self) -> bool {
         let Some(joined) = self.requests.join_next().await else { return false };
-        let node = joined.expect("asking neither panics nor is aborted");
+        let node = joined.expect("status tasks neither panic nor are aborted");
         for member in node.status.iter().flat_map(|status| &status.members) {
             self.ask(member.client_address.clone());
         }
@@ -92,7 +92,8 @@ impl<'a> Survey<'a> {
         while self.receive().await {}
     }
 
-    /// Waits for a first member, and gives the others as long again plus `grace`. Then asks it about the rest.
+    /// Waits for the first member to respond, and gives the others the same time again plus `grace`. Then requests
+    /// the missing statuses through a member.
     async fn gather(&mut self, grace: Duration) {
         while newest(&self.nodes).is_none() && self.receive().await {}
         _ = timeout(self.began.elapsed() + grace, self.receive_all()).await;

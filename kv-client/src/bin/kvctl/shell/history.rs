@@ -1,4 +1,4 @@
-//! The file that keeps the history of the shell.
+//! The shell's command history file.
 
 use std::fs::{DirBuilder, OpenOptions};
 use std::io;

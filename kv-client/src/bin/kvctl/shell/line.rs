@@ -1,5 +1,4 @@
-//! The definition of a line of the shell: a command, and the options that the command can have in
-//! the shell.
+//! The grammar of one `kvctl shell` line: a command and its per-line options.
 
 use std::time::Duration;
 

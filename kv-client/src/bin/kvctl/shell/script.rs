@@ -21,7 +21,7 @@ impl Shell {
     /// Runs the commands from standard input. Stops after the first failure, unless `keep_going` is
     /// true.
     pub(super) async fn run_script(&self, keep_going: bool) -> Result<u8> {
-        let mut signals = Signals::new().context("cannot watch for signals")?;
+        let mut signals = Signals::new().context("cannot install signal handlers")?;
         let mut script = Lines::new(BufReader::new(take_stdin().context("standard input")?));
         let (mut commands, mut last_failure) = (Commands::default(), 0);
         for number in 1.. {

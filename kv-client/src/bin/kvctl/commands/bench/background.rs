@@ -59,7 +59,7 @@ impl BackgroundArgs {
             tasks.shutdown().await;
             clients::close(&global, [client]).await;
             let Some(failed) = failed else { return Ok(()) };
-            Err(failed?).context("a watch or a lease has ended during the measurement")
+            Err(failed?).context("a background watch or lease ended during the benchmark")
         };
         let thread = spawn_blocking(|| Builder::new_current_thread().enable_all().build()?.block_on(run));
         let background = Background { stop, thread };

@@ -1,5 +1,5 @@
-//! Copies the keys of a running etcd, and follows their changes until the operator switches to the
-//! new cluster.
+//! `kvctl import --from-etcd`: copies a running etcd, and mirrors its changes until the operator switches clients to
+//! the new cluster.
 //!
 //! Leases keep their ids, so the clients can renew them at the new cluster after the switch. Until
 //! then, the module `leases` renews each copied lease for as long as the original exists in etcd.
@@ -54,8 +54,8 @@ const SKIPPED: u64 = 1_000_000_000;
 const ATTEMPTS: usize = 3;
 
 /// The remedy for an import that cannot continue.
-const START_AGAIN: &str = "delete all keys of the new cluster, and start again";
-const RESTORE_AGAIN: &str = "restore a new snapshot of etcd with --hold-leases, and start again";
+const START_AGAIN: &str = "delete all keys in the new cluster, and start again";
+const RESTORE_AGAIN: &str = "restore a new etcd snapshot with --hold-leases, and start again";
 
 #[derive(Debug, Args)]
 pub(crate) struct EtcdArgs {
@@ -95,7 +95,7 @@ impl EtcdArgs {
 /// Copies all keys from etcd, and keeps copying new changes until a signal tells the import to finish. A
 /// signal during the initial copy, or a second signal, aborts the import. Returns the exit code.
 pub(crate) async fn follow(client: &Client, global: &Global, args: EtcdArgs) -> Result<u8> {
-    let mut signals = Signals::new().context("cannot watch for signals")?;
+    let mut signals = Signals::new().context("cannot install signal handlers")?;
     if args.keep_revisions {
         return revisions::follow(client, args, global.timeout, signals).await;
     }
@@ -126,13 +126,14 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
     let is_empty = first.is_none_or(|page| page.records.is_empty());
     ensure!(
         is_empty,
-        "the cluster already contains keys: add --keep-revisions if it was restored from a snapshot of etcd, or \
+        "the cluster already contains keys: add --keep-revisions if it was restored from an etcd snapshot, or \
          delete them first, with {} \"\"",
         global.subcommand("del --prefix")
     );
     if args.from_user.is_some() && !client.access().await?.enabled {
         eprintln!(
-            "warning: users and roles are not copied, and the new cluster requires no login: see kvctl auth"
+            "warning: users and roles are not copied, and authentication is disabled in the new cluster: see kvctl \
+             auth"
         );
     }
     let mut mirror = Mirror {
@@ -143,8 +144,7 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
     };
     let revision = mirror.copy().await?;
     eprintln!(
-        "copied {} keys of revision {revision}; following the changes\n\
-         Stop the clients of etcd, and then press Ctrl-C",
+        "copied {} keys of revision {revision}; following the changes\nStop the etcd clients, then press Ctrl-C",
         mirror.keys
     );
     Ok((mirror, revision))
@@ -190,7 +190,7 @@ impl Mirror<'_> {
         let mut candidates = Vec::new();
         loop {
             let mut page = self.source.page(&after, revision).await?;
-            let header = page.header.context("etcd sends no revision")?;
+            let header = page.header.context("etcd's response has no revision")?;
             if revision == 0 {
                 revision = header.revision;
                 self.client.skip_revisions(revision.cast_unsigned() + SKIPPED).await?;
@@ -246,8 +246,7 @@ impl Mirror<'_> {
     async fn forget_expired(&mut self, id: i64) -> Result<()> {
         ensure!(
             self.source.granted_ttl(id).await?.is_none(),
-            "the import has not renewed the lease {id} in time, so the new cluster has deleted its keys: \
-             {START_AGAIN}"
+            "the import did not renew lease {id} in time, so the new cluster deleted its keys: {START_AGAIN}"
         );
         self.leases.forget(id);
         Ok(())
@@ -304,8 +303,8 @@ impl Mirror<'_> {
         if self.leases.contains(id) {
             return Ok(());
         }
-        // If the lease has just ended in etcd, the copy gets a short time to live. etcd reports the
-        // deletion of the lease's keys later.
+        // If the lease has just ended in etcd, the copy gets a short TTL. etcd reports the deletion of the lease's
+        // keys later.
         let ttl = self.source.granted_ttl(id).await?.unwrap_or(LEASE_CHECK);
         match self.client.grant_lease(id.cast_unsigned(), ttl).await {
             // `LeaseExists` is harmless: an earlier attempt to import has already created the lease.
@@ -336,7 +335,7 @@ async fn compare(source: &mut Source, client: &Client, revision: i64, with_revis
                 let theirs = [pair.create_revision, pair.mod_revision, pair.version].map(i64::cast_unsigned);
                 (&record.key, found) == (&pair.key, lease) && (!with_revisions || ours == theirs)
             });
-            ensure!(is_equal, "the clusters differ from the key \"{}\" on", pair.key.escape_ascii());
+            ensure!(is_equal, "the clusters differ starting at key \"{}\"", pair.key.escape_ascii());
             count += 1;
         }
         replay::check_values(client, &page.kvs).await?;
@@ -347,7 +346,10 @@ async fn compare(source: &mut Source, client: &Client, revision: i64, with_revis
     }
     let is_over =
         records.next().is_none() && own.next_page().await?.is_none_or(|page| page.records.is_empty());
-    ensure!(is_over, "the new cluster has keys that etcd does not have: does another program write to it?");
+    ensure!(
+        is_over,
+        "the new cluster has keys that etcd does not have: check whether another client is writing to it"
+    );
     Ok(count)
 }
 

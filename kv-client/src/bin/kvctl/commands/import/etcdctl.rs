@@ -13,10 +13,10 @@ use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// A key with its value, unless the input does not tell the value.
+/// A key and its value, or `None` if the input omits values.
 pub(super) type Pair = (Vec<u8>, Option<Vec<u8>>);
 
-/// The pairs that wait for their puts. Each can have megabytes.
+/// How many parsed pairs may be queued. Each can be megabytes long.
 const BUFFERED_PAIRS: usize = 16;
 
 /// Returns the pairs of all responses in the input. An error is the last item.
@@ -98,7 +98,9 @@ impl<'de> Visitor<'de> for Response<'_> {
                 "kvs" => fields.next_value_seed(KeyValues(self.0))?,
                 "more" => {
                     if fields.next_value()? {
-                        eprintln!("warning: --limit has cut this output of etcdctl, so it lacks keys");
+                        eprintln!(
+                            "warning: this etcdctl output was truncated by --limit, so keys are missing"
+                        );
                     }
                 }
                 "header" | "count" => _ = fields.next_value::<IgnoredAny>()?,
@@ -130,7 +132,7 @@ impl<'de> Visitor<'de> for KeyValues<'_> {
         let send = |key, value| {
             self.0.blocking_send(Ok((key, value))).map_err(|_closed| A::Error::custom("the import has ended"))
         };
-        // Only the first value shows that the keys before it are empty, and not the result of `--keys-only`.
+        // Until a value appears, keys with empty values cannot be told from `--keys-only` output.
         let mut undecided = Vec::new();
         let mut has_values = false;
         while let Some(KeyValue { key, value }) = pairs.next_element()? {
@@ -144,8 +146,8 @@ impl<'de> Visitor<'de> for KeyValues<'_> {
         }
         if !undecided.is_empty() {
             eprintln!(
-                "warning: no key has a value, as with etcdctl get --keys-only, so new keys get an empty one, and \
-                 existing keys keep theirs"
+                "warning: no key has a value, as with etcdctl get --keys-only, so new keys get an empty value and \
+                 existing keys are unchanged"
             );
         }
         undecided.into_iter().try_for_each(|key| send(key, None))

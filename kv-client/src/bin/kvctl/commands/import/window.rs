@@ -1,4 +1,4 @@
-//! Sizes the import's backlog to the bandwidth of the path.
+//! Congestion control for imports: adapts the bytes in flight (the *backlog*) to the available bandwidth.
 //!
 //! A backlog beyond what the slowest link carries in a few seconds adds no throughput. It only delays the writes of
 //! other clients, and has to be sent again after a leader change.

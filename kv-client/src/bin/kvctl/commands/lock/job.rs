@@ -94,7 +94,7 @@ impl Job {
     }
 
     fn tell(&mut self, line: &str) -> io::Result<()> {
-        writeln!(self.watchdog.stdin.as_mut().expect("it is piped"), "{line}")
+        writeln!(self.watchdog.stdin.as_mut().expect("stdin is piped"), "{line}")
     }
 }
 

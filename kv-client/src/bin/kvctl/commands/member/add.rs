@@ -1,4 +1,4 @@
-//! The commands `member add` and `member replace`, which make a node a member.
+//! `kvctl member add` and `replace`: verify a node's identity, add it to the cluster, and wait for it to catch up.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -78,7 +78,7 @@ pub(crate) enum AddError {
     Other { client: String, what: &'static str, found: String, expected: String },
     #[error("the node at {client} belongs to cluster {found}, not to {expected}: it cannot be added")]
     OtherCluster { client: String, found: String, expected: String },
-    #[error("the node at {client} cannot be asked for its id ({problem}): start the node, or add --id")]
+    #[error("cannot get the ID of the node at {client} ({problem}): start the node, or add --id")]
     Silent { client: String, problem: Problem },
     #[error(
         "node {id} does not answer at {client} ({problem}), and a voter that never answers can cost the cluster its \

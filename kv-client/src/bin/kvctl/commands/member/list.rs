@@ -1,4 +1,4 @@
-//! The command `member list`.
+//! `kvctl member list`: prints each member's role and replication progress.
 
 use std::io::{self, Write};
 
@@ -23,7 +23,7 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     let remedy = diagnosis::remedy(&asked);
     let leading = diagnosis::leading(&asked);
     let Some(mut best) = leading.or(diagnosis::newest(&asked)).cloned() else {
-        eprintln!("error: none of the nodes that answer knows the members\nhint: {remedy}");
+        eprintln!("error: no reachable node has the member list\nhint: {remedy}");
         return Ok(Kind::Unavailable.into());
     };
     best.members.sort_by(|a, b| (&a.name, &a.node_id).cmp(&(&b.name, &b.node_id)));
@@ -55,7 +55,10 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     if leading.is_some() {
         return Ok(0);
     }
-    eprintln!("error: no leader: the list of {} may be outdated\nhint: {remedy}", printable(&best.name));
+    eprintln!(
+        "error: no leader: the member list from {} may be outdated\nhint: {remedy}",
+        printable(&best.name)
+    );
     Ok(Kind::Unavailable.into())
 }
 

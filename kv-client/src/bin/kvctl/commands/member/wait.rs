@@ -48,7 +48,7 @@ async fn until(
 ) -> Result<()> {
     let end = Instant::now() + limit;
     let bar = progress::entries();
-    let mut stands = "no node has led since".to_owned();
+    let mut stands = "no leader was found since the change".to_owned();
     loop {
         // Errors are ignored: there may be no leader during an election, so the loop polls again.
         if let Ok(roster) = Roster::of(client, global).await {

@@ -1,4 +1,4 @@
-//! Splits a line into words as `etcdctl txn` does. Double quotes have the escapes of the language Go.
+//! Splits a line into words as `etcdctl txn` does. Double-quoted strings use Go's escapes.
 
 use std::str::Chars;
 
@@ -32,7 +32,7 @@ const fn is_space(character: char) -> bool {
 pub(super) fn quoted(text: &str) -> Result<(Vec<u8>, &str), String> {
     let mut characters = text.chars();
     let Some(quote @ ('"' | '\'' | '`')) = characters.next() else {
-        return Err(format!("found {text:?} (expected a text in quotes)"));
+        return Err(format!("found {text:?} (expected a quoted string)"));
     };
     let mut bytes = Vec::new();
     loop {
@@ -43,7 +43,8 @@ pub(super) fn quoted(text: &str) -> Result<(Vec<u8>, &str), String> {
         if character == '\\' && quote == '"' {
             let escaped = escape(&mut characters);
             bytes.extend(
-                escaped.ok_or(r"an escape is invalid (expected \\, \n, \xff, \377, \u00e9 or the like)")?,
+                escaped
+                    .ok_or(r"invalid escape sequence (expected \\, \n, \xff, \377, \u00e9 or the like)")?,
             );
         } else {
             bytes.extend(character.to_string().bytes());

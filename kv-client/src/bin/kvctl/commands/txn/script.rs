@@ -11,7 +11,7 @@ use crate::commands::lease;
 use crate::exit::InvalidScript;
 
 const COMPARISON: &str = "expected a comparison such as mod(\"key\") = \"0\"; an empty line comes before the \
-                          operations, also if there is no comparison";
+ operations, even if there is no comparison";
 
 /// The number of lists in a transaction. An empty line ends each list.
 pub(super) const LISTS: usize = 3;
@@ -57,8 +57,7 @@ impl Script {
             }
         }
         if script == Self::default() {
-            let problem =
-                "there is no transaction: give --if, --then or --else, or the syntax of etcdctl txn";
+            let problem = "there is no transaction: use --if, --then or --else, or pass etcdctl txn syntax on standard input";
             return Err(InvalidScript { line: 1, problem: problem.to_owned() });
         }
         Ok(script)
@@ -70,11 +69,11 @@ impl Script {
             1 => self.then.push(step(line)?),
             2 if self.compare.is_empty() => {
                 return Err(
-                    "an operation for failure never runs without a comparison: remove an empty line".into()
+                    "a failure operation never runs without a comparison: remove an empty line".into()
                 );
             }
             2 => self.or_else.push(step(line)?),
-            _ => return Err("the third empty line has ended the transaction (expected no more text)".into()),
+            _ => return Err("unexpected text after the third empty line, which ends the transaction".into()),
         }
         Ok(())
     }
@@ -146,7 +145,7 @@ fn condition(line: &str) -> Result<Condition, String> {
 
 fn number(word: &[u8]) -> Result<u64, String> {
     let text = String::from_utf8_lossy(word);
-    text.parse().map_err(|_error| format!("{text:?} is no number (expected decimal digits)"))
+    text.parse().map_err(|_error| format!("{text:?} is not a number (expected decimal digits)"))
 }
 
 /// The words of an operation after its name.
@@ -158,7 +157,7 @@ struct Arguments {
 }
 
 impl Arguments {
-    /// Sorts the words, and refuses each option that is not `known`.
+    /// Separates options from operands, and rejects any option that is not `known`.
     fn of(mut words: impl Iterator<Item = Vec<u8>>, known: &[&'static str]) -> Result<Self, String> {
         let mut arguments = Self::default();
         while let Some(word) = words.next() {
@@ -175,7 +174,7 @@ impl Arguments {
             let Some(name) = known.iter().copied().find(|known| *known == name) else {
                 let known = known.join(", ");
                 return Err(format!(
-                    "{name:?} is no option (expected {known}, or -- before a key or a value)"
+                    "{name:?} is not an option (expected {known}, or -- before a key or a value)"
                 ));
             };
             let value = match (matches!(name, "--lease" | "--rev"), parts.next()) {
@@ -215,9 +214,7 @@ impl Arguments {
             ([_, end], false, false) if end.is_empty() => Ok(None),
             ([_, end], false, false) if end == b"\0" => Ok(Some(Vec::new())),
             ([_, end], false, false) => Ok(Some(end.clone())),
-            _ => {
-                Err("expected a key, and at most one of an end of the range, --prefix and --from-key".into())
-            }
+            _ => Err("expected a key, and at most one of a range end, --prefix and --from-key".into()),
         }
     }
 }
@@ -280,19 +277,19 @@ mod tests {
             ("", 1, "no transaction"),
             ("\n\n\n", 1, "no transaction"),
             ("put a b\n", 1, "an empty line comes before"),
-            ("# comment\nmod(a) = \"0\"", 2, "in quotes"),
+            ("# comment\nmod(a) = \"0\"", 2, "a quoted string"),
             ("mod(\"a\") >= \"0\"", 1, "the relation"),
-            ("mod(\"a\") = \"x\"", 1, "no number"),
+            ("mod(\"a\") = \"x\"", 1, "not a number"),
             ("mod(\"a\") = \"0\" or", 1, "follows"),
             ("size(\"a\") = \"0\"", 1, "the property"),
             ("\nput a b c", 2, "needs quotes"),
             ("\nput a b\nput \"c d", 3, "not closed"),
-            ("\nget a --limit=1", 2, "no option"),
+            ("\nget a --limit=1", 2, "not an option"),
             ("\ndel a --prefix=false", 2, "takes no value"),
             ("\ndel a b --prefix", 2, "at most one"),
             ("\ndel --prefix", 2, "key is missing"),
             ("\n\nput a b", 3, "never runs"),
-            ("mod(\"a\") = \"0\"\n\n\n\nput a b", 5, "has ended"),
+            ("mod(\"a\") = \"0\"\n\n\n\nput a b", 5, "ends the transaction"),
         ] {
             let error = Script::parse(text).unwrap_err();
             assert!(error.line == line && error.problem.contains(problem), "{text:?}: {error}");

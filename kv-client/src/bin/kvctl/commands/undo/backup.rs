@@ -83,13 +83,13 @@ impl Output {
             Some(0) => return Ok(None),
             Some(2) => {
                 let message =
-                    "kvd refuses these options, so nothing was changed (kvd must be as new as kvctl)";
+                    "kvd rejected these options, so nothing was changed (kvd must be as new as kvctl)";
                 return Err(Kind::Usage.error(message));
             }
             Some(8) => Kind::Damaged,
             _ => Kind::Other,
         };
-        Err(kind.error("the continuous backup gives no plan for the undo, so nothing was changed"))
+        Err(kind.error("cannot plan the undo from the continuous backup, so nothing was changed"))
     }
 }
 

@@ -1,8 +1,8 @@
-//! Finds the steps that an undo must skip, because their key was deleted after the mistake or their lease has ended.
+//! Finds the keys that an undo must skip: those deleted after the changes being undone, and those whose lease ended.
 //!
-//! Invariant (no lost delete): a comparison cannot see that an absent key was written and deleted again. So the undo reads
-//! the deletes from the history, before and after each transaction, and takes back a step that has met one in between.
-//! If a compaction hides some deletes once the undo has begun, it warns and continues.
+//! Invariant (no lost delete): a comparison cannot detect that an absent key was written and deleted again. The undo
+//! therefore reads deletes from the history before and after each transaction, and reverts any step that raced with a
+//! delete. If a compaction hides deletes once the undo has begun, it warns and continues.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 

@@ -1,4 +1,4 @@
-//! Plans an undo from the history of the cluster.
+//! Plans an undo from the cluster's MVCC history, by reading the keys at earlier revisions.
 
 use std::cmp::Ordering;
 

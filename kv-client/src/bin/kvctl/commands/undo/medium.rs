@@ -1,4 +1,4 @@
-//! Holds the bytes of a plan, in a file or in memory.
+//! The backing storage of an undo plan: a file, or memory.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -11,8 +11,8 @@ const BLOCK_BYTES: usize = 1 << 20;
 
 pub(super) enum Medium {
     File(File),
-    /// Private mappings, which return to the kernel one by one. A node in the same container would count a file in
-    /// memory as its own, and compact the history that the undo is still reading.
+    /// Private mappings, which can be freed one by one. With an in-memory file instead, a node in the same container
+    /// would count the plan as its own memory, and compact the history that the undo is still reading.
     Memory(RefCell<Vec<Option<MmapMut>>>),
 }
 

@@ -34,7 +34,7 @@ const CACHE_DELAY: Duration = Duration::from_secs(1);
 /// Lets running controllers react before the undo checks what has survived.
 const CHECK_DELAY: Duration = Duration::from_secs(2);
 
-/// What has become of an object since the chosen point.
+/// What happened to an object since the restore point.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Deleted,
@@ -135,12 +135,13 @@ impl Run<'_> {
         }
         if state == State::Deleted {
             for key in newer {
-                say!("note: {key} exists although the chosen point lacks it, and stays in the namespace");
+                say!("note: {key} did not exist at the restore point, but stays in the namespace");
             }
         }
         let mut leases = Leases::default();
         for object in self.objects.iter_mut().filter(|object| object.action.is_some()) {
-            // An object that has outlived its namespace is stuck in the deletion. In an active namespace it is in use.
+            // An object that outlived its namespace is stuck terminating. In an active namespace, the object is in
+            // use.
             if object.action == Some(Action::Revert) && state != State::Deleted {
                 object.action = Some(Action::Changed);
             } else if leases.has_ended(client, object.lease).await? {
@@ -186,7 +187,7 @@ impl Run<'_> {
                 Written::ConditionFailed => {
                     let name = &self.namespace.name;
                     return Err(
-                        Kind::ConditionFailed.error(format!("another client has written namespace {name}"))
+                        Kind::ConditionFailed.error(format!("another client modified namespace {name}"))
                     );
                 }
             }
@@ -197,8 +198,9 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Rereads the namespace, and returns the keys of the lasting objects that are absent, terminating or replaced. An
-    /// encrypted object counts as replaced if it is younger than both the chosen point and the current Namespace.
+    /// Rereads the namespace, and returns the keys of objects that should exist but are absent, terminating or
+    /// replaced. An encrypted object counts as replaced if it is newer than both the restore point and the current
+    /// Namespace.
     async fn missing(&self, point: u64) -> Result<BTreeSet<&[u8]>> {
         let namespace = self.undo.client.get(self.namespace.key()).await?.value;
         let revision = point.max(namespace.map_or(0, |found| found.meta.create_revision));
@@ -221,7 +223,7 @@ impl Run<'_> {
     }
 }
 
-/// Judges an object by the value that its key has now.
+/// Classifies an object by its current value.
 fn state_of(object: &Object, value: &[u8]) -> State {
     if Metadata::of(value).is_some_and(|metadata| metadata.is_terminating()) {
         return State::Terminating;

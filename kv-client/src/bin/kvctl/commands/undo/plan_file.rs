@@ -69,7 +69,7 @@ impl PlanWriter {
         let header = Header { scope: Scope::of(undo), plan: plan.clone() };
         let mut buffer = MAGIC.to_vec();
         push_record(&mut buffer, &0_u64.to_le_bytes());
-        push_record(&mut buffer, &serde_json::to_vec(&header).expect("texts and numbers are always JSON"));
+        push_record(&mut buffer, &serde_json::to_vec(&header).expect("strings and numbers always serialize"));
         Self { spool: Spool::new(undo), buffer }
     }
 
@@ -133,8 +133,8 @@ impl PlanFile {
         plans
     }
 
-    /// Deletes the file of a finished plan, and the files that it makes obsolete. A plan for other revisions of the
-    /// history stays, because it can be the last copy of its values.
+    /// Deletes a finished plan and any plans that it supersedes. Plans for other history revisions are kept, because
+    /// they may hold the last copy of their values.
     pub(super) fn remove_finished(undo: &Undo<'_>, finished: &Plan) {
         if !undo.request.applies {
             return;
@@ -204,8 +204,8 @@ impl PlanFile {
         has_end && request.point.revision() == Some(self.plan().revision)
     }
 
-    /// Keeps a later run from restoring a key again that a client has deleted in the meantime. The writes are
-    /// conditional, so the undo goes on if this fails.
+    /// Records progress, so that a rerun does not restore a key that a client has since deleted. A failure is
+    /// tolerated, because the writes are conditional.
     pub(super) fn save_progress(&self, finished: u64) {
         let mut record = Vec::new();
         push_record(&mut record, &finished.max(self.finished).to_le_bytes());
@@ -261,7 +261,7 @@ impl PlanFile {
     }
 }
 
-/// The checksum covers the length, so that zeros are no end marker.
+/// The checksum covers the length, so that zeroed bytes cannot pass for the end marker.
 fn checksum(payload: &[u8]) -> [u8; 4] {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&(payload.len() as u32).to_le_bytes());

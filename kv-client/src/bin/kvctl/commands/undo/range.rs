@@ -1,4 +1,4 @@
-//! Undoes the changes to a key or a prefix. Steps are streamed, so the size of the plan does not decide the memory use.
+//! Undoes changes to a key or prefix. Steps are streamed, so memory use is independent of the plan's size.
 
 use anyhow::Result;
 use futures_util::TryStreamExt;
@@ -60,7 +60,7 @@ fn report_no_changes(undo: &Undo<'_>, plan: &Plan) {
                 undo.command(&Request { selection, applies: false, ..undo.request.clone() })
             );
         }
-        _ => say!("the keys at revision {as_of} are as at revision {revision}"),
+        _ => say!("the keys at revision {as_of} are the same as at revision {revision}"),
     }
     suggest_later_revision(undo, plan);
 }
@@ -166,13 +166,15 @@ impl Run<'_> {
     fn advise(&self, plan: &Plan) {
         if self.restored_locks > 0 {
             say!(
-                "warning: {} restored keys belong to locks or elections. One that was released blocks the others until \
-                 its lease ends: delete it again",
+                "warning: {} restored keys belong to locks or elections. A restored key of a released lock blocks \
+                 other clients until its lease ends: delete such keys again",
                 self.restored_locks
             );
         }
         if !self.undo.request.reverts_puts() && self.report.count(|action| action == Action::Changed) > 0 {
-            say!("only deleted keys come back: to undo writes too, give the end of the mistake with --as-of");
+            say!(
+                "only deleted keys come back: to undo writes too, set --as-of to when the unwanted changes ended"
+            );
         }
         suggest_later_revision(self.undo, plan);
     }

@@ -71,12 +71,12 @@ impl<'a> Report<'a> {
         self.counts.iter().filter(|(action, _)| is_counted(*action)).map(|(_, count)| count).sum()
     }
 
-    /// Describes an error that has stopped the writes. Its own exit code could claim that nothing was changed.
+    /// Wraps an error that interrupted the writes, because its original exit code could imply that nothing changed.
     pub(super) fn stopped(&self, error: Error, total: u64) -> Error {
         match self.count(|_| true) {
             0 => error,
             done => anyhow!(
-                "the undo has stopped after {done} of {total} keys: {error:#}; repeat with: {}",
+                "the undo stopped after {done} of {total} keys: {error:#}; repeat with: {}",
                 self.command
             ),
         }

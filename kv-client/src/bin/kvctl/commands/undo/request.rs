@@ -148,9 +148,9 @@ impl TryFrom<UndoArgs> for Request {
             (_, Point::History(revision), Some(AsOf::Revision(as_of))) if as_of < revision => {
                 Err(Usage("--as-of is before --rev (expected the revision of the mistake, or a later one)"))
             }
-            (_, Point::History(_), Some(AsOf::Time(_))) => {
-                Err(Usage("--as-of is no revision: only the continuous backup has times, with --to-revision"))
-            }
+            (_, Point::History(_), Some(AsOf::Time(_))) => Err(Usage(
+                "--as-of must be a revision here: a time needs the continuous backup (--to-revision)",
+            )),
             _ => Ok(Self {
                 selection,
                 point,

@@ -26,7 +26,7 @@ impl Source {
         let request = &undo.request;
         let saved = PlanFile::list(undo).into_iter().filter(|file| file.answers(request));
         let saved = saved.max_by_key(|file| file.plan().as_of);
-        // Without a fixed end of the mistake, a new plan can cover more than the saved one.
+        // Unless `--as-of` is fixed, a new plan can cover more changes than the saved plan.
         let is_fixed =
             request.selection.namespace().is_some() || matches!(request.as_of, Some(AsOf::Revision(_)));
         let source = match saved {
@@ -55,8 +55,8 @@ impl Source {
         let plan = &source.plan;
         if plan.checked_through > newest_revision(undo.client, &request.selection.range()).await? {
             return Err(Kind::Other.error(format!(
-                "the plan has revision {}, which this cluster has not reached, so it belongs to other disks; nothing was \
-                 changed",
+                "the plan has revision {}, which this cluster has not reached, so the plan was made for a different \
+                 copy of the data; nothing was changed",
                 plan.checked_through
             )));
         }
@@ -74,7 +74,8 @@ impl Source {
     }
 }
 
-/// Whether a saved plan may stand in for a new one: the history is gone, or no option could name the saved plan's end.
+/// Whether a saved plan may replace a new plan: either the history is compacted, or no option can express the saved
+/// plan's end revision.
 fn may_fall_back(request: &Request, error: &Error) -> bool {
     let is_compacted = error.downcast_ref().and_then(history::compacted_before).is_some();
     request.as_of.is_none() && (is_compacted || !request.reverts_puts())
@@ -139,7 +140,7 @@ async fn before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<(Plan
         None => (Kind::KeyNotFound, "check the name and --etcd-prefix"),
     };
     Err(kind.error(format!(
-        "no deletion of namespace {name} begins in {searched}, so nothing was changed: {advice}"
+        "no deletion of namespace {name} was found in {searched}, so nothing was changed: {advice}"
     )))
 }
 

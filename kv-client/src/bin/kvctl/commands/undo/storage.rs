@@ -1,4 +1,4 @@
-//! Finds space for the plan of an undo, without taking the disk space or memory that a node beside `kvctl` needs.
+//! Chooses where to store an undo plan without starving a colocated node of disk space or memory.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -192,7 +192,7 @@ impl Draft {
 fn check_disk(dir: &Path, needed: u64, plan_bytes: u64) -> io::Result<()> {
     if is_on_tmpfs(dir) && Cgroup::find().is_some_and(|cgroup| plan_bytes > cgroup.capacity() / TMPFS_DIVISOR)
     {
-        return Err(io::Error::other("it is on tmpfs, which takes this container's memory"));
+        return Err(io::Error::other("the directory is on tmpfs, which uses this container's memory"));
     }
     let disk = rustix::fs::statvfs(dir)?;
     let free = disk.f_bavail.saturating_mul(disk.f_frsize);

@@ -12,7 +12,7 @@ use kv_client::command::{
 use kv_client::undo::{Action, Step};
 use kv_client::{Client, Error, Rejection};
 
-/// The results of this many steps are short enough for the session, which needs them after a lost response.
+/// Small enough for the session to cache the results, which a retry needs after a lost response.
 const STEPS_PER_TRANSACTION: usize = 100;
 
 // A guarded delete has the longest result: a flag and a count.

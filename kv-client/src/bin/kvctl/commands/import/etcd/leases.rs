@@ -53,7 +53,7 @@ impl Leases {
         lock(&self.known).insert(id, Lease { ttl, due: Instant::now(), is_expired: false });
     }
 
-    /// Returns the id and the time to live of each lease.
+    /// Returns the id and the TTL of each lease.
     pub(super) fn all(&self) -> Vec<(i64, Duration)> {
         lock(&self.known).iter().map(|(id, lease)| (*id, lease.ttl)).collect()
     }
@@ -88,7 +88,7 @@ impl Drop for Leases {
     }
 }
 
-/// Makes the calls, [`MAX_CONCURRENCY`] at a time.
+/// Runs the requests, [`MAX_CONCURRENCY`] at a time.
 pub(super) async fn in_groups<T>(
     mut calls: impl Iterator<Item: Future<Output = Result<T, Error>>>,
 ) -> Result<(), Error> {

@@ -14,7 +14,7 @@ use kv_client::{BoxStream, Connector};
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf, join, split};
 use tokio::sync::watch;
 
-/// Fewer bytes than this are no progress: a hung server may still send HTTP/2 pings.
+/// The minimum that counts as progress, because a hung server may still send HTTP/2 pings.
 const PROGRESS_BYTES: usize = 1024;
 
 /// A connector that counts the bytes which its streams receive.

@@ -1,8 +1,7 @@
-//! Repeats revisions of etcd in the new cluster, each as one command.
+//! Replays each etcd revision as one command in the new cluster, so that revision numbers match.
 //!
-//! Many transactions are in flight at once, and may arrive in any order. So each has a comparison that holds only
-//! after its predecessor. A transaction that arrives early changes nothing, and is sent again. The session of the
-//! client prevents duplicates.
+//! Transactions are pipelined and may arrive out of order, so each is guarded by a comparison that holds only after
+//! its predecessor. An early arrival changes nothing and is resent. The client's session prevents duplicates.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -40,13 +39,13 @@ fn size(revision: &[Change]) -> usize {
 pub(super) fn check_revision(found: u64, expected: i64) -> Result<()> {
     ensure!(
         found == expected.cast_unsigned(),
-        "the new cluster is at revision {found} (expected {expected}, as in etcd). Another program has written to it, \
-         a lease has expired there, or a revision has exceeded its --history-size or --quota: {RESTORE_AGAIN}"
+        "the new cluster is at revision {found} (expected {expected}, as in etcd). Another client wrote to it, a \
+         lease expired there, or a revision exceeded its --history-size or --quota: {RESTORE_AGAIN}"
     );
     Ok(())
 }
 
-/// Returns the transactions for as many of the first revisions as can be in flight together.
+/// Builds guarded transactions for as many leading revisions as can be pipelined.
 fn chain<'a>(revisions: &[&'a [Change]]) -> Vec<Transaction<'a>> {
     let (mut chain, mut compare, mut changed, mut bytes) = (Vec::new(), Vec::new(), HashSet::new(), 0);
     for revision in revisions.iter().take(MAX_IN_FLIGHT).take_while(|revision| !is_large(revision)) {
@@ -69,7 +68,7 @@ fn chain<'a>(revisions: &[&'a [Change]]) -> Vec<Transaction<'a>> {
     chain
 }
 
-/// Applies some of the first revisions, and returns their number. The first one must not be large.
+/// Applies a prefix of the revisions and returns its length. The first revision must not be large.
 pub(super) async fn small(client: &Client, revisions: &[&[Change]]) -> Result<usize> {
     let sent = chain(revisions).into_iter().map(|transaction| client.wide_transaction(transaction));
     let mut applied = 0;
@@ -102,8 +101,8 @@ pub(super) async fn revoked_by(client: &Client, revision: &[Change]) -> Result<O
     Ok(keys.iter().eq(revision.iter().map(|change| &change.pair.key)).then_some(lease))
 }
 
-/// Applies a revision with one range for each run of adjacent deleted keys, and without the values that stay the
-/// same. The transaction is then about as long as the one that etcd has received.
+/// Applies a large revision compactly: adjacent deletes become one range, and unchanged values are omitted. The
+/// transaction is then about the size of etcd's original.
 pub(super) async fn large(client: &Client, revision: &[Change]) -> Result<()> {
     let written = revision.iter().filter(|change| change.is_put).map(|change| &change.pair.key[..]).collect();
     let mut keys = Successors { client, written, page: Vec::new() };
@@ -156,7 +155,7 @@ pub(super) async fn check_values(client: &Client, mut pairs: &[KeyValue]) -> Res
         let compare = group.iter().map(|pair| Comparison::equal(&pair.key, Target::Value(&pair.value)));
         ensure!(
             holds(client, compare.collect()).await?,
-            "the clusters differ from the key \"{}\" on, or from a later one",
+            "the clusters differ starting at key \"{}\" or later",
             first.key.escape_ascii()
         );
         pairs = rest;

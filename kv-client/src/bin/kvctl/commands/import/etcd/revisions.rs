@@ -22,7 +22,7 @@ use super::source::Source;
 use super::{EtcdArgs, LEASE_CHECK, MAX_BATCH_BYTES, RESTORE_AGAIN, compare};
 use crate::signals::Signals;
 
-/// The time to live for a lease that has ended in etcd before the import could copy it.
+/// The TTL for a lease that ended in etcd before the import could copy it.
 const ENDED_TTL: Duration = Duration::from_secs(60);
 
 const CONTINUE: &str = "run the same command again to continue";
@@ -46,7 +46,7 @@ pub(super) async fn follow(
         let newest = follower.source.revision().await?;
         follower.follow(newest, &Notify::new()).await?;
         eprintln!(
-            "reached revision {} of etcd; following the changes\nStop the clients of etcd, and then press Ctrl-C",
+            "reached revision {} of etcd; following the changes\nStop the etcd clients, then press Ctrl-C",
             follower.revision
         );
         follower.follow(i64::MAX, &switch).await?;
@@ -108,7 +108,7 @@ impl<'a> Follower<'a> {
             changes.chunk_by(|left, right| left.pair.mod_revision == right.pair.mod_revision).collect();
         for (revision, expected) in revisions.iter().zip(self.revision + 1..) {
             let found = revision[0].pair.mod_revision;
-            ensure!(found == expected, "etcd sends revision {found} (expected {expected}): {RESTORE_AGAIN}");
+            ensure!(found == expected, "etcd sent revision {found} (expected {expected}): {RESTORE_AGAIN}");
         }
         // A large revision can revoke a lease, so the leases of later revisions are created after it.
         for mut rest in revisions.split_inclusive(|revision| replay::is_large(revision)) {
@@ -139,7 +139,7 @@ impl<'a> Follower<'a> {
         Ok(1)
     }
 
-    /// Creates those of the leases that the new cluster lacks.
+    /// Creates any of these leases that the new cluster lacks.
     async fn adopt(&mut self, mut ids: Vec<i64>) -> Result<()> {
         ids.retain(|id| *id != 0 && !self.leases.contains(*id));
         ids.sort_unstable();
@@ -156,7 +156,7 @@ impl<'a> Follower<'a> {
     /// Gives the new cluster the leases of etcd, and checks that nothing else has created a revision.
     async fn match_leases(&mut self) -> Result<()> {
         let theirs = self.source.leases().await?;
-        // An expired lease without keys is created again. One with keys has changed the revision.
+        // An expired lease without keys is recreated. If it had keys, its expiry changed the revision.
         self.leases.expired().into_iter().for_each(|id| self.leases.forget(id));
         let ended = self.leases.all().into_iter().filter(|(id, _)| !theirs.contains(id));
         in_groups(ended.map(|(id, _)| self.revoke_if_unused(id))).await?;
@@ -174,7 +174,7 @@ impl<'a> Follower<'a> {
         if matches!(revoked, Err(Error::Rejected(Rejection::LeaseUnknown { .. }))) { Ok(()) } else { revoked }
     }
 
-    /// Finds the leases that a client has revoked, and granted again with the same id and another time to live.
+    /// Finds the leases that a client has revoked, and granted again with the same id and another TTL.
     async fn match_ttls(&mut self) -> Result<()> {
         let (ids, ours): (Vec<_>, Vec<_>) = self.leases.all().into_iter().unzip();
         let theirs = self.source.granted_ttls(&ids).await?;
@@ -183,8 +183,8 @@ impl<'a> Follower<'a> {
             self.revoke_if_unused(id).await?;
             if self.leases.contains(id) {
                 eprintln!(
-                    "warning: the lease {id} keeps its time to live of {ours:?}, but etcd has granted it again \
-                     for {theirs:?}"
+                    "warning: lease {id} keeps its TTL of {ours:?}, although etcd granted it again with a TTL of \
+                     {theirs:?}"
                 );
             }
         }
@@ -194,7 +194,7 @@ impl<'a> Follower<'a> {
     async fn finish(&mut self) -> Result<()> {
         self.match_ttls().await?;
         self.match_leases().await?;
-        // A client that has just renewed its lease in etcd relies on the whole time to live.
+        // A client that has just renewed its lease in etcd relies on the whole TTL.
         self.leases.renew_all().await?;
         if let Some(theirs) = self.source.access_status().await {
             let ours = self.client.access().await?;

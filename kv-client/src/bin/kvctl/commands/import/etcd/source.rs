@@ -1,4 +1,4 @@
-//! Reads the keys, changes and leases of etcd. If a server fails, continues with the next one.
+//! The import's etcd client: reads keys, changes and leases, and fails over between servers.
 
 use std::collections::BTreeSet;
 use std::env;
@@ -63,7 +63,7 @@ impl Source {
         }
         let is_encrypted = args.from_etcd.iter().any(|address| address.starts_with("https://"));
         if is_encrypted && args.from_ca.is_none() {
-            return Err(Usage("etcd uses TLS: add --from-ca with the certificate of its authority").into());
+            return Err(Usage("etcd uses TLS: add --from-ca with its CA certificate").into());
         }
         let connector: Arc<dyn Connector> = match &args.from_ca {
             None => Arc::new(TcpConnector),
@@ -130,7 +130,7 @@ impl Source {
         }
     }
 
-    /// Returns the time to live that a lease was granted, or `None` if the lease does not exist.
+    /// Returns the TTL that a lease was granted, or `None` if the lease does not exist.
     pub(super) async fn granted_ttl(&mut self, id: i64) -> Result<Option<Duration>> {
         Ok(self.granted_ttls(&[id]).await?.pop().flatten())
     }
@@ -179,7 +179,7 @@ impl Source {
             Ok(Some(response)) => {
                 if response.canceled {
                     bail!(
-                        "etcd has removed changes that were not copied yet, or has ended the watch: {}; {}",
+                        "etcd compacted changes before they were copied, or cancelled the watch: {}; {}",
                         response.cancel_reason,
                         if self.args.keep_revisions { RESTORE_AGAIN } else { START_AGAIN }
                     );
@@ -216,7 +216,7 @@ impl Source {
             ..RangeRequest::default()
         };
         let found: RangeResponse = self.call("etcdserverpb.KV/Range", &request).await?;
-        Ok((found.header.context("etcd sends no revision")?.revision, found.count.cast_unsigned()))
+        Ok((found.header.context("etcd's response has no revision")?.revision, found.count.cast_unsigned()))
     }
 }
 
@@ -250,7 +250,7 @@ async fn any_server(args: &mut EtcdArgs, connector: &Metered) -> Result<Grpc> {
         }
         sleep(connector.idle_timeout / ATTEMPTS).await;
     }
-    Err(last_error.context("there is no address")?)
+    Err(last_error.context("no etcd address was given")?)
 }
 
 /// Connects to an etcd server. With `--from-user`, also logs in and attaches the token to all calls.

@@ -1,4 +1,4 @@
-//! The messages of a namespace undo: what the dry run promises, why the undo refuses, and what to run next.
+//! Precondition checks and messages for a namespace undo. The *point* is the revision being restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +68,7 @@ impl Advice<'_> {
         !self.plan.is_from_backup() && self.undo.backup.is_none()
     }
 
-    /// Without a given point, refuses a deletion that is not certain to be the one that the operator means.
+    /// If the operator gave no restore point, fails when it is ambiguous which deletion to undo.
     pub(super) fn check_found_deletion(&self, state: State) -> Result<()> {
         let Undo { request, .. } = self.undo;
         if request.point != Point::BeforeDeletion {
@@ -77,8 +77,8 @@ impl Advice<'_> {
         let seems_active = self.plan.lifetimes.last().is_some_and(|last| last.through.is_none());
         if seems_active && matches!(state, State::Deleted | State::Terminating) {
             return Err(Kind::KeyNotFound.error(
-                "the backup ends before the last deletion, so nothing was changed: give a point with --to-time or \
-                 --to-revision",
+                "the backup ends before the last deletion, so nothing was changed: choose a restore point with \
+                 --to-time or --to-revision",
             ));
         }
         // After a recreated namespace was deleted to make way for the original, the last deletion is the wrong one.
@@ -86,7 +86,8 @@ impl Advice<'_> {
             && PlanFile::list(self.undo).iter().any(|file| file.plan().revision != self.plan.revision)
         {
             return Err(Kind::ConditionFailed.error(format!(
-                "an unfinished undo has another revision, so nothing was changed; to undo the last deletion instead: {}",
+                "an unfinished undo targets a different revision, so nothing was changed; to undo the last deletion \
+                 instead: {}",
                 self.undo.command(&request.applying(self.plan))
             )));
         }
@@ -103,12 +104,12 @@ impl Advice<'_> {
             }
             State::Unknown => (
                 "exists, and encryption hides whether it is terminating or was recreated",
-                "If kubectl shows neither, add --as-of now. Otherwise it must be gone first",
+                "If kubectl shows neither, add --as-of now. Otherwise, the namespace must be fully deleted first",
             ),
         };
         match file {
             Some(file) if file.is_durable() => {
-                say!("the plan is saved in {file}, where it outlasts a compaction")
+                say!("the plan is saved in {file}, where compaction cannot affect it")
             }
             Some(_) => {
                 say!("warning: no directory can hold the plan, so it was not saved: add --plan-dir")
@@ -175,7 +176,10 @@ impl Advice<'_> {
             }
         }
         if objects[own].metadata.is_none() {
-            say!("note: the Namespace is encrypted, so its deletion is dated by its default ServiceAccount");
+            say!(
+                "note: the Namespace is encrypted, so the start of its deletion is inferred from its default \
+             ServiceAccount"
+            );
         }
         say!("{LIMITS}");
         if self.has_only_history() {
@@ -190,8 +194,8 @@ impl Advice<'_> {
 pub(super) fn name_terminating(objects: &[Object]) {
     for object in objects.iter().filter(|object| object.is_terminating()) {
         say!(
-            "warning: {} was already terminating at this point, so Kubernetes will delete it; only an earlier point \
-             keeps it",
+            "warning: {} was already terminating at this restore point, so Kubernetes will delete it; choose an \
+             earlier point to keep it",
             format::text(&object.key)
         );
     }
