@@ -25,7 +25,7 @@ use crate::command::{quoted, shown};
 use crate::workspace;
 
 /// Time limit of one status request to the cluster.
-pub(crate) const LOOK_LIMIT: Duration = Duration::from_secs(1);
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that a node gets to stop after SIGTERM, before xtask kills it.
 pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(10);
 

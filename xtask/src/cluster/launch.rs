@@ -6,7 +6,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Cluster, ClusterStatus, LOOK_LIMIT, Lock, STOP_LIMIT, Started};
+use super::{Cluster, ClusterStatus, Lock, STATUS_TIMEOUT, STOP_LIMIT, Started};
 use crate::command;
 use crate::process::{Ending, POLL};
 
@@ -85,7 +85,7 @@ impl<'a> Launch<'a> {
         let kvctl = self.cluster.kvctl();
         loop {
             self.find_ended(goal)?;
-            let failure = match kvctl.status(LOOK_LIMIT) {
+            let failure = match kvctl.status(STATUS_TIMEOUT) {
                 Err(error) => Failure { positions: goal.positions(self.cluster), ..Failure::from(error) },
                 Ok(status) => match goal.missing(self.cluster, &status) {
                     None => return self.find_foreign_processes(goal).map(|()| status),

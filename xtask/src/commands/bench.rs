@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Cluster, LOOK_LIMIT, Location, columns};
+use crate::cluster::{Cluster, Location, STATUS_TIMEOUT, columns};
 use crate::command::{echo, quoted};
 use crate::machine::Machine;
 
@@ -169,7 +169,7 @@ impl Counters {
                 format!("{} does not run: start it with cargo xtask restart {}", node.name, node.name)
             })?;
         }
-        let status = cluster.kvctl().status(LOOK_LIMIT)?;
+        let status = cluster.kvctl().status(STATUS_TIMEOUT)?;
         let leader = status.leader().context("no leader: see cargo xtask cluster-status")?;
         Ok(Self { term: leader.term.unwrap_or(0), entries: leader.log.entries, syncs: leader.log.syncs, cpu })
     }

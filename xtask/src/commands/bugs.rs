@@ -54,7 +54,7 @@ simulator then runs seeds from 0 on until a check fails. If the bug is in a stor
 ";
 
 /// The results for one bug.
-struct Fate<'a> {
+struct BugResult<'a> {
     planted: &'a Planted,
     /// The simulator's check that has detected the bug, and the number of seeds that the simulator needed.
     noticed: Option<(String, u64)>,
@@ -64,7 +64,7 @@ struct Fate<'a> {
     steps: Option<usize>,
 }
 
-impl Fate<'_> {
+impl BugResult<'_> {
     /// Whether the expected checks have detected the bug. The simulator must detect every bug. If a bug has
     /// `bounds` (arguments for `explore`), the state exploration must detect it too.
     const fn is_noticed(&self) -> bool {
@@ -80,28 +80,28 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     };
     let began = Instant::now();
     let first = if args.quick { seeds_of_table()? } else { BTreeMap::new() };
-    let fates = parallel::map(&bugs, parallel::cores(), |_, planted| {
+    let results = parallel::map(&bugs, parallel::cores(), |_, planted| {
         hunt(&copy, planted, first.get(&planted.bug.name).copied(), args.seeds)
     });
-    let fates = fates.into_iter().collect::<Result<Vec<_>>>()?;
-    let stale = fates.iter().filter(|fate| fate.needed_search).count();
+    let results = results.into_iter().collect::<Result<Vec<_>>>()?;
+    let stale = results.iter().filter(|result| result.needed_search).count();
     if args.quick && stale > 0 {
         println!("{stale} bugs needed a search: update their seeds with cargo xtask bugs --table {TABLE}");
     }
-    let missed: Vec<_> = fates.iter().filter(|fate| !fate.is_noticed()).collect();
+    let missed: Vec<_> = results.iter().filter(|result| !result.is_noticed()).collect();
     if args.service {
-        print!("{}", describe(&fates));
+        print!("{}", describe(&results));
     }
     if let Some(path) = &args.table {
-        let table = format!("{INTRODUCTION}{}", describe(&fates));
+        let table = format!("{INTRODUCTION}{}", describe(&results));
         std::fs::write(path, table).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    for Fate { planted: Planted { bug, .. }, noticed, .. } in &missed {
+    for BugResult { planted: Planted { bug, .. }, noticed, .. } in &missed {
         let by = if noticed.is_some() { "exploration" } else { "the simulator" };
         println!("{}: not noticed by {by}. {}", bug.name, bug.rule);
     }
-    let noticed = fates.len() - missed.len();
-    println!("{noticed} of {} seeded bugs noticed, {:.0} s", fates.len(), began.elapsed().as_secs_f64());
+    let noticed = results.len() - missed.len();
+    println!("{noticed} of {} seeded bugs noticed, {:.0} s", results.len(), began.elapsed().as_secs_f64());
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -128,7 +128,7 @@ fn simulate(copy: &Copy, planted: &Planted, seeds: Range<u64>) -> Result<Option<
 }
 
 /// Runs the simulator and the exploration for one bug. The simulator tries the seed `first`, and then `0..seeds`.
-fn hunt<'a>(copy: &Copy, planted: &'a Planted, first: Option<u64>, seeds: u64) -> Result<Fate<'a>> {
+fn hunt<'a>(copy: &Copy, planted: &'a Planted, first: Option<u64>, seeds: u64) -> Result<BugResult<'a>> {
     let known = first.map_or(Ok(None), |seed| simulate(copy, planted, seed..seed + 1))?;
     let needed_search = known.is_none();
     let noticed = if needed_search { simulate(copy, planted, 0..seeds)? } else { known };
@@ -143,12 +143,12 @@ fn hunt<'a>(copy: &Copy, planted: &'a Planted, first: Option<u64>, seeds: u64) -
             text.lines().filter_map(number).max()
         }
     };
-    Ok(Fate { planted, noticed, needed_search, steps })
+    Ok(BugResult { planted, noticed, needed_search, steps })
 }
 
-fn describe(fates: &[Fate<'_>]) -> String {
+fn describe(results: &[BugResult<'_>]) -> String {
     let mut text = String::from("| bug | noticed by | seeds | steps |\n|---|---|---:|---:|\n");
-    for Fate { planted: Planted { bug, .. }, noticed, steps, .. } in fates {
+    for BugResult { planted: Planted { bug, .. }, noticed, steps, .. } in results {
         let (check, seeds) = match noticed {
             Some((check, seeds)) => (check.as_str(), seeds.to_string()),
             None => ("**not noticed**", String::new()),
@@ -156,18 +156,18 @@ fn describe(fates: &[Fate<'_>]) -> String {
         let steps = steps.map_or_else(String::new, |steps| steps.to_string());
         _ = writeln!(text, "| {} | {check} | {seeds} | {steps} |", bug.name);
     }
-    let mut seeds: Vec<u64> = fates.iter().filter_map(|fate| Some(fate.noticed.as_ref()?.1)).collect();
+    let mut seeds: Vec<u64> = results.iter().filter_map(|result| Some(result.noticed.as_ref()?.1)).collect();
     seeds.sort_unstable();
     let at = |percent: usize| {
         seeds.get(seeds.len().saturating_sub(1) * percent / 100).copied().unwrap_or_default()
     };
-    let noticed = fates.iter().filter(|fate| fate.is_noticed()).count();
-    let explored = fates.iter().filter(|fate| fate.steps.is_some()).count();
+    let noticed = results.iter().filter(|result| result.is_noticed()).count();
+    let explored = results.iter().filter(|result| result.steps.is_some()).count();
     _ = writeln!(
         text,
         "\n{noticed} of {} noticed, {} by the simulator: half of them within {} seeds, 95 of 100 within {}. Exploration finds \
          {explored}.",
-        fates.len(),
+        results.len(),
         seeds.len(),
         at(50),
         at(95)

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use rustix::process::Signal;
 
-use crate::cluster::{Cluster, LOOK_LIMIT, Location, Lock, STOP_LIMIT};
+use crate::cluster::{Cluster, Location, Lock, STATUS_TIMEOUT, STOP_LIMIT};
 use crate::command::shown;
 use crate::process::Ending;
 
@@ -69,7 +69,7 @@ fn leader(cluster: &Cluster) -> Option<usize> {
     if !cluster.any_running() {
         return None;
     }
-    let status = cluster.kvctl().status(LOOK_LIMIT).ok()?;
+    let status = cluster.kvctl().status(STATUS_TIMEOUT).ok()?;
     let address = &status.leader()?.client_address;
     cluster.nodes.iter().position(|node| node.client_address == *address)
 }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 
-use crate::cluster::{LOOK_LIMIT, Location, render};
+use crate::cluster::{Location, STATUS_TIMEOUT, render};
 
 /// Exit status if no node leads.
 const NO_LEADER: u8 = 3;
@@ -17,7 +17,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let cluster = args.location.cluster()?;
-    let status = if cluster.any_running() { Some(cluster.kvctl().status(LOOK_LIMIT)?) } else { None };
+    let status = if cluster.any_running() { Some(cluster.kvctl().status(STATUS_TIMEOUT)?) } else { None };
     println!("{}", render(&cluster, status.as_ref()));
     if status.is_some_and(|status| status.leader().is_some()) {
         return Ok(ExitCode::SUCCESS);

@@ -10,7 +10,7 @@ use std::time::Instant;
 use anyhow::{Result, bail, ensure};
 
 use crate::cluster::{
-    Cluster, ClusterStatus, Failure, Goal, LOOK_LIMIT, Launch, Location, Lock, PEER_PORT_OFFSET, render,
+    Cluster, ClusterStatus, Failure, Goal, Launch, Location, Lock, PEER_PORT_OFFSET, STATUS_TIMEOUT, render,
 };
 use crate::commands::cluster_down;
 use crate::{build, command};
@@ -51,7 +51,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let changes_build = args.release && !cluster.bin_dir.ends_with("release");
     if let Some(status) = serving(&cluster).filter(|_| !changes_build) {
         println!("The cluster is already running.\n");
-        present(&cluster, &status, &args.location);
+        print_overview(&cluster, &status, &args.location);
         return Ok(ExitCode::SUCCESS);
     }
     cluster.bin_dir = programs(args, &cluster)?;
@@ -62,7 +62,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     match bring_up(&mut launch, &lock) {
         Ok(status) => {
             println!();
-            present(&cluster, &status, &args.location);
+            print_overview(&cluster, &status, &args.location);
             Ok(ExitCode::SUCCESS)
         }
         Err(failure) => {
@@ -94,23 +94,23 @@ fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
     let nodes = args.nodes.unwrap_or(DEFAULT_NODES);
     let base_port = args.base_port.unwrap_or(DEFAULT_BASE_PORT);
     let asked = Cluster::plan(lock.dir(), nodes, base_port, Path::new(""));
-    let Some(present) = Cluster::load(lock.dir())? else { return Ok(asked) };
+    let Some(existing) = Cluster::load(lock.dir())? else { return Ok(asked) };
     let indifferent = args.nodes.is_none() && args.base_port.is_none();
-    if indifferent || present.endpoints() == asked.endpoints() {
-        return Ok(present);
+    if indifferent || existing.endpoints() == asked.endpoints() {
+        return Ok(existing);
     }
-    if present.served || present.any_running() {
+    if existing.served || existing.any_running() {
         bail!(
             "{} already contains a cluster at {}: omit --nodes and --base-port to start it, choose another --dir, or \
              remove it and its data with cargo xtask cluster-down --wipe{}",
             command::shown(lock.dir()),
-            present.endpoints(),
+            existing.endpoints(),
             args.location.flag()
         );
     }
     // The existing cluster never served a client, so its directories contain no acknowledged writes. Remove the
     // directories, because they refer to the old ports.
-    for node in &present.nodes {
+    for node in &existing.nodes {
         node.remove_directory()?;
     }
     Ok(asked)
@@ -122,7 +122,7 @@ fn serving(cluster: &Cluster) -> Option<ClusterStatus> {
     if !cluster.served || !running {
         return None;
     }
-    let status = cluster.kvctl().status(LOOK_LIMIT).ok()?;
+    let status = cluster.kvctl().status(STATUS_TIMEOUT).ok()?;
     Goal::Leader.missing(cluster, &status).is_none().then_some(status)
 }
 
@@ -156,14 +156,14 @@ fn bring_up(launch: &mut Launch<'_>, lock: &Lock) -> Result<ClusterStatus, Failu
     launch.wait(Goal::Leader)?;
     eprintln!("the cluster has a leader after {:.2} s", begin.elapsed().as_secs_f64());
     let cluster = launch.cluster();
-    try_out(cluster)?;
+    smoke_test(cluster)?;
     cluster.served = true;
     cluster.save(lock)?;
-    Ok(cluster.kvctl().status(LOOK_LIMIT)?)
+    Ok(cluster.kvctl().status(STATUS_TIMEOUT)?)
 }
 
 /// Writes a key, reads it back and deletes it.
-fn try_out(cluster: &Cluster) -> Result<()> {
+fn smoke_test(cluster: &Cluster) -> Result<()> {
     let kvctl = cluster.kvctl();
     let key = "xtask/cluster-up";
     let value = std::process::id().to_string();
@@ -179,7 +179,7 @@ fn try_out(cluster: &Cluster) -> Result<()> {
 }
 
 /// Prints the table of nodes and some commands to try next.
-fn present(cluster: &Cluster, status: &ClusterStatus, location: &Location) {
+fn print_overview(cluster: &Cluster, status: &ClusterStatus, location: &Location) {
     let flag = location.flag();
     let leads = |address: &str| status.leader().is_some_and(|leader| leader.client_address == address);
     let leader = cluster.nodes.iter().find(|node| leads(&node.client_address)).unwrap_or(&cluster.nodes[0]);

@@ -13,7 +13,7 @@ use clap::ValueEnum;
 use rustix::process::Signal;
 use serde::Deserialize;
 
-use crate::cluster::{Cluster, Goal, LOOK_LIMIT, Launch, Location, Lock, STOP_LIMIT, columns};
+use crate::cluster::{Cluster, Goal, Launch, Location, Lock, STATUS_TIMEOUT, STOP_LIMIT, columns};
 use crate::machine::Machine;
 use crate::process::{POLL, Process};
 
@@ -110,7 +110,7 @@ fn cause(fault: Fault, cluster: &Cluster, leader: Process) -> Result<()> {
 fn settled_leader(cluster: &Cluster) -> Result<usize> {
     let end = Instant::now() + REPAIR_LIMIT;
     while Instant::now() < end {
-        let status = cluster.kvctl().status(LOOK_LIMIT)?;
+        let status = cluster.kvctl().status(STATUS_TIMEOUT)?;
         let committed = status.leader().and_then(|leader| leader.commit_index);
         let is_settled = |address| {
             let applied = status.of(address).and_then(|node| node.applied_index);

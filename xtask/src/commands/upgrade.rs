@@ -25,7 +25,7 @@ use self::data::Data;
 use self::nodes::{Flags, Nodes, Program};
 pub(crate) use self::release::Release;
 use self::writers::{Writers, Writes};
-use crate::cluster::LOOK_LIMIT;
+use crate::cluster::STATUS_TIMEOUT;
 use crate::process::POLL;
 use crate::{command, workspace};
 
@@ -128,7 +128,7 @@ fn replace_nodes(nodes: &mut Nodes, writers: &Writers, program: Program<'_>) -> 
 }
 
 fn has_newest_version(nodes: &Nodes, new: &Path) -> Result<()> {
-    let status = nodes.kvctl(new).status(LOOK_LIMIT)?;
+    let status = nodes.kvctl(new).status(STATUS_TIMEOUT)?;
     for address in nodes.addresses() {
         let node = status.of(&address).filter(|node| node.reachable).context("a node does not answer")?;
         let (found, newest) = (node.cluster_version, node.newest_version);

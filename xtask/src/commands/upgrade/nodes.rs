@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 
 use super::until;
-use crate::cluster::{Cluster, Goal, Kvctl, LOOK_LIMIT, Launch, Location, Lock, Node, STOP_LIMIT};
+use crate::cluster::{Cluster, Goal, Kvctl, Launch, Location, Lock, Node, STATUS_TIMEOUT, STOP_LIMIT};
 use crate::command;
 use crate::scratch::KillOnDrop;
 
@@ -154,7 +154,7 @@ impl Nodes {
 
     pub(super) fn leads(&self, position: usize) -> Result<bool> {
         let address = &self.cluster.nodes[position].client_address;
-        let status = self.cluster.kvctl().status(LOOK_LIMIT)?;
+        let status = self.cluster.kvctl().status(STATUS_TIMEOUT)?;
         Ok(status.leader().is_some_and(|leader| leader.client_address == *address))
     }
 

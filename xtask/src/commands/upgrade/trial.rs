@@ -12,7 +12,7 @@ use super::writers::{Writers, Writes};
 use super::{
     BASE_PORT, Programs, RESTORED_PORT, check_cluster, gateway, has_newest_version, replace_nodes, until,
 };
-use crate::cluster::{LOOK_LIMIT, NodeStatus};
+use crate::cluster::{NodeStatus, STATUS_TIMEOUT};
 
 /// The users that are added during the trial: by `kvctl`, and through the etcd API.
 const USERS: [&str; 2] = ["bob", "carol"];
@@ -108,7 +108,7 @@ pub(super) fn test_new_directories(
 
 fn statuses(nodes: &Nodes, new: &Path) -> Result<Vec<NodeStatus>> {
     until("all nodes answer", || {
-        let status = nodes.kvctl(new).status(LOOK_LIMIT)?;
+        let status = nodes.kvctl(new).status(STATUS_TIMEOUT)?;
         let of = |address: &String| status.of(address).filter(|node| node.reachable).cloned();
         nodes.addresses().iter().map(of).collect::<Option<_>>().context("a node does not answer")
     })
