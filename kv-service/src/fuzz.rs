@@ -4,7 +4,7 @@
 
 /// The checks of one parser.
 pub struct Target {
-    /// Panics at a finding. Returns whether the parser has accepted the input.
+    /// Panics if it finds a bug. Returns whether the parser has accepted the input.
     pub check: fn(&[u8]) -> bool,
     /// The inputs from which the fuzzer starts. The parser accepts each of them.
     pub seeds: fn() -> Vec<Vec<u8>>,

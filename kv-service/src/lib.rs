@@ -79,19 +79,20 @@ pub mod logging {
     pub use crate::config::logging::{start, start_as_etcd};
 }
 
-/// The newest cluster version that this program supports. The cluster version determines which
-/// commands the log may contain. A cluster runs at the newest version that all its members support.
+/// The newest cluster version that this release supports. The cluster version determines which commands the log may
+/// contain. A cluster runs at the newest version that all its members support.
 ///
 /// In version 2, a compaction keeps the changes of its own revision, and a write returns all of its
 /// results or changes nothing. Version 3 adds wide transactions, the order of the changes in a revision, alarms,
 /// and the password hashes of etcd. In version 4, `kvd etcd` saves snapshots in etcd's format. In version 5, the
-/// entries of a cluster with a continuous backup have their times, and that backup has format 2. Access control then
+/// entries of a cluster with a continuous backup carry timestamps, and that backup has format 2. Authentication then
 /// also works while `root` has no password.
 ///
 /// A cluster of [`replica`]s stays at version 3 while its application has version 1.
 pub const CLUSTER_VERSION: u32 = 5;
 
-/// A restored cluster starts with this version, and so does a new cluster on trial. Each release with trials can
-/// return from it. The reports of the members then raise the version, unless `--upgrade-trial` holds it.
+/// A restored cluster starts with this version, and so does a new cluster with `--upgrade-trial`. Every release that
+/// supports trial upgrades can run it, so rollback stays possible. The version rises once the members report that they
+/// support a newer one, unless `--upgrade-trial` holds it.
 #[cfg(feature = "server")]
 const INITIAL_CLUSTER_VERSION: u32 = 3;

@@ -38,12 +38,11 @@ const LOG_TARGET: &str = "kvd";
 const EXIT_BUG: i32 = 101;
 /// The exit code if the operator does not confirm the recovery.
 const EXIT_NOT_CONFIRMED: u8 = 4;
-/// The exit code of an inspection that finds damaged files. `kvctl` uses the same exit code for
-/// damaged data.
+/// The exit code of an inspection that finds corrupt files. `kvctl` uses the same code for corrupt data.
 const EXIT_DAMAGED: u8 = 8;
-/// The exit code if the newest moment of a continuous backup is older than `--max-age`.
+/// The exit code if the latest restore point of a continuous backup is older than `--max-age`.
 const EXIT_TOO_OLD: u8 = 9;
-/// The exit code if a check of a continuous backup or a migration has no result.
+/// The exit code if a check of a continuous backup or a migration is inconclusive.
 const EXIT_INCONCLUSIVE: u8 = 10;
 
 type Outcome = Result<ExitCode, Box<dyn Error>>;
@@ -166,7 +165,7 @@ fn inspect(command: &InspectCommand) -> Outcome {
     if inspect::is_in_use(dir)? {
         _ = writeln!(
             io::stderr(),
-            "note: a node is using {} now. It changes the files, so the newest data may be missing in this output",
+            "note: a node is using {} now, so this output may lack the newest data",
             printable(&dir.to_string_lossy())
         );
     }

@@ -1,4 +1,5 @@
-//! `kvd config etcd --preflight`, which always ends with one verdict on standard output.
+//! `kvd config etcd --preflight`: a dry run of the migration from etcd. Always prints exactly one verdict to standard
+//! output.
 
 use std::io::{self, Write};
 use std::process::ExitCode;

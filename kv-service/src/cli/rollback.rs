@@ -1,4 +1,4 @@
-//! The subcommands of `kvd rollback`.
+//! The subcommands of `kvd rollback`, which moves a cluster's data back to etcd.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -27,7 +27,8 @@ pub(super) fn perform(step: &RollbackStep, settings: &RollbackConfig) -> Outcome
 
 fn ask_root_password() -> io::Result<Secret> {
     progress(
-        "etcd cannot check the password of root, so root needs a new one. Enter the same one on every member.",
+        "etcd cannot verify root's password hash, so root needs a new password. Enter the same password on every \
+         member.",
     );
     password::new(ROOT)
 }

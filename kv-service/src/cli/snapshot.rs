@@ -19,7 +19,7 @@ use crate::config::{
 pub(super) fn verify(source: &BackupSource, max_age: Option<Duration>) -> Outcome {
     if max_age.is_some() {
         if source.has_moment() {
-            usage("--max-age concerns the newest moment: remove --to-revision and --to-time");
+            usage("--max-age applies only to the latest restore point: remove --to-revision and --to-time");
         }
         return report(&require_target(&source.path)?, Listing::Contents, max_age);
     }
@@ -52,7 +52,7 @@ pub(super) fn convert(source: &BackupSource, args: &ConvertArgs) -> Outcome {
         BackupFormat::Etcd if backup.needs_root_password() => {
             writeln!(
                 io::stderr(),
-                "\netcd cannot check the password of root, so root needs a new one. It applies only in etcd."
+                "\netcd cannot verify root's password hash, so root needs a new password. It applies only in etcd."
             )?;
             Conversion::ToEtcd { root_password: Some(password::new(ROOT)?) }
         }
@@ -140,7 +140,7 @@ fn require_target(path: &Path) -> Result<ContinuousBackup, Box<dyn Error>> {
 fn open_source(source: &BackupSource) -> Result<Option<ContinuousBackup>, Box<dyn Error>> {
     let target = open_target(&source.path)?;
     if target.is_none() && source.has_moment() && source.path.exists() {
-        usage("this is no continuous backup, so it has only one moment: remove --to-revision and --to-time");
+        usage("point-in-time restore needs a continuous backup: remove --to-revision and --to-time");
     }
     Ok(target)
 }

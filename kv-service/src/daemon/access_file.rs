@@ -1,7 +1,7 @@
 //! Keeps the newest users and roles across a restart.
 //!
 //! A restarted node has the state of its snapshot until a leader tells it which later entries are committed. Without
-//! this file, it would serve a deleted user meanwhile, or serve without any login.
+//! this file, it would serve a deleted user meanwhile, or serve without authentication.
 
 use raft_core::storage::{Recovered, VoteFloor};
 use raft_core::types::LogIndex;
@@ -14,7 +14,7 @@ pub(super) fn load(files: SideFiles, log: &Recovered) -> SharedAccess {
     // Release 0.1.4 leaves the file of an earlier log behind in a restore. It would outrank all later entries.
     if saved.take_if(|(index, _)| !may_have_applied(log, *index)).is_some() {
         tracing::warn!(
-            "removing {}, which is left from an earlier log: the users and roles of the cluster apply from now on",
+            "removing {}, which is left over from an earlier log: the cluster's users and roles apply from now on",
             files.path(SmallFile::Access).display()
         );
         files.remove(SmallFile::Access);

@@ -1,4 +1,4 @@
-//! Loads the certificates of the ports, and verifies the node's own chains.
+//! Loads the TLS certificates of the client and peer ports, and checks the node's own certificate chains.
 
 use std::sync::Arc;
 
@@ -8,14 +8,14 @@ use crate::config::NetworkConfig;
 use crate::config::listen::{Plan, Port};
 use crate::config::url::Dials;
 
-/// What is wrong with the certificates of a node. Each text names the file and the remedy.
+/// Problems with a node's certificates. Each message names the file and the remedy.
 #[doc(hidden)]
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct CertificateFindings {
-    /// The node does not start, or other programs refuse it.
+    /// Problems that prevent startup, or make clients or peers reject the node.
     pub errors: Vec<String>,
-    /// A file cannot be checked, or a port admits other callers than the operator may expect.
+    /// A file cannot be checked, or a port accepts connections that the operator may not expect.
     pub warnings: Vec<String>,
 }
 
@@ -40,7 +40,7 @@ impl CertificateFindings {
         });
         findings.verify(&plan, client.as_deref(), peer.as_deref());
         add(&mut findings.warnings, client.iter().chain(&peer).flat_map(|tls| tls.risks()));
-        // A peer port without TLS needs its certificates only for members that have switched.
+        // With a plaintext peer port, certificates are only needed to dial members that use TLS.
         if plan.dials == Dials::Both && !plan.peer.uses_tls {
             let flaws = load(&plan.peer)
                 .map_or_else(|error| vec![error], |tls| tls.flaws_as_node(plan.own.address().as_str()));
@@ -56,7 +56,7 @@ impl CertificateFindings {
     }
 }
 
-/// Both ports can use the same file, and a certificate can have the same flaw in both directions.
+/// Skips duplicates: both ports can use the same file, and a problem can affect both accepting and dialling.
 fn add(texts: &mut Vec<String>, errors: impl IntoIterator<Item = impl ToString>) {
     for text in errors.into_iter().map(|error| error.to_string()) {
         if !texts.contains(&text) {
@@ -65,7 +65,7 @@ fn add(texts: &mut Vec<String>, errors: impl IntoIterator<Item = impl ToString>)
     }
 }
 
-/// A flaw does not stop the start: it may concern only some callers, and the node loads a corrected file by itself.
+/// Only warns, because a problem may affect just some connections, and the node reloads a corrected file automatically.
 pub(super) fn warn_of_certificate_problems(plan: &Plan, client: Option<&Tls>, peer: Option<&Tls>) {
     let mut findings = CertificateFindings::default();
     findings.verify(plan, client, peer);

@@ -1,4 +1,4 @@
-//! The released entry points, which resolve their settings into a [`NodeConfig`].
+//! The public entry points for running a node. They convert the public settings types into the internal [`NodeConfig`].
 
 use super::{CertificateFindings, RunError, run_node};
 use crate::config::{Config, ExtraSettings, NodeConfig};

@@ -1,5 +1,5 @@
-//! Divides the file descriptors of the process. The node must stop if it cannot open a file of its log, so
-//! connections get only the descriptors that remain.
+//! Derives connection limits from the open-file limit. A node must stop if it cannot open a log file, so descriptors
+//! are reserved for storage first, and connections share the rest.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -12,7 +12,7 @@ const OWN: u64 = 192;
 /// The maximum number of connections to the peer port.
 const PEERS: u64 = 256;
 
-/// The maximum number of connections above the limit of clients, which get a refusal or a health check.
+/// The maximum number of connections beyond the client limit, accepted only to send an error or answer a probe.
 const TURNED_AWAY: u64 = 64;
 
 /// The maximum number of connections to the port for metrics and probes.
@@ -34,8 +34,8 @@ impl Connections {
         let limits = Self::within(open_files, max_clients, listen);
         if limits.clients < max_clients {
             tracing::info!(
-                "the node serves at most {} clients, because the process may open {open_files} files: for more, raise \
-                 ulimit -n or LimitNOFILE",
+                "the node serves at most {} clients, because the process may open only {open_files} files: to allow \
+                 more, raise ulimit -n or LimitNOFILE",
                 limits.clients
             );
         }

@@ -58,9 +58,8 @@ impl Node {
     /// # Errors
     /// [`StartError`]: the directory cannot be used, for example because another node uses it.
     pub async fn alone(dir: impl Into<PathBuf>) -> Result<Self, StartError> {
-        let [client, peer] = ["client", "peer"].map(|port| {
-            format!("{ALONE}-{port}:1").parse::<Address>().expect("it has the form of an address")
-        });
+        let [client, peer] = ["client", "peer"]
+            .map(|port| format!("{ALONE}-{port}:1").parse::<Address>().expect("the address is valid"));
         let config = Config::new(ALONE, dir, client, peer.clone(), [peer]);
         Self::run(config, false).await
     }
@@ -76,7 +75,7 @@ impl Node {
 
     async fn run(config: Config, has_ports: bool) -> Result<Self, StartError> {
         let mut config = NodeConfig::resolve(config, &ExtraSettings::default());
-        // A node without ports has no callers to wait for.
+        // No existing cluster can contact a node without ports, so there is no need to wait for one.
         config.membership.creates_at_once = !has_ports;
         let threads = config.threads;
         let network = Network::new(config.network.encryption.as_ref())?;

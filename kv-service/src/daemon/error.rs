@@ -20,7 +20,7 @@ pub enum RunError {
     /// The node could not start.
     #[error("cannot start: {0}")]
     Start(#[source] Box<StartError>),
-    /// The settings of the ports are invalid.
+    /// The listen settings are invalid.
     #[error("cannot start: {0}")]
     Listen(#[from] ListenError),
     /// The node stopped to protect the safety of Raft. [`Halt`] contains the cause.
@@ -37,7 +37,7 @@ pub enum RunError {
     #[error("stopped by a bug: {0}")]
     Panicked(#[from] JoinError),
     /// The node stopped without a reason, which is a bug.
-    #[error("stopped without a reason, because of a bug")]
+    #[error("stopped unexpectedly; this is a bug")]
     Ended,
 }
 

@@ -1,4 +1,7 @@
-//! Prepares the data directory of a node with `--etcd-folder`.
+//! Prepares an etcd-style data directory (`--etcd-folder`, as in `kvd etcd`) before the node opens it.
+//!
+//! If the directory holds etcd's data, a *takeover* converts that data in place. A new directory gets the layout that
+//! etcd's scripts expect. The dry runs of a takeover also start here.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -26,13 +29,13 @@ pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, Stri
     let dir = config.dir.display();
     match takeover::preview(&config.takeover()) {
         Ok(()) => Ok(Some(format!(
-            "{dir}: this member passes the checks of a takeover that need no credentials. Add --preflight to also check \
-             the WAL replay, and that the other members are reachable and have the same data"
+            "{dir}: this member passes the checks for a takeover that can run without credentials. Add --preflight to \
+             also check the WAL replay, and that the other members are reachable and have the same data"
         ))),
         Err(Objection::NotReady(reason)) => Err(reason),
         Err(Objection::NotChecked(reason) | Objection::Outdated(reason)) => Ok(Some(format!(
-            "warning: {dir}: the data of etcd cannot be checked now: {reason}. Add --preflight to check a consistent \
-             copy, and the other members"
+            "warning: {dir}: etcd's data cannot be checked now: {reason}. Add --preflight to check a consistent copy, \
+             and the other members"
         ))),
     }
 }
@@ -116,7 +119,8 @@ fn choose_layout(dir: &Path, nests: bool) -> Result<(), StartError> {
     if contents == Contents::Nothing && nests {
         layout::nest(dir).map_err(|error| {
             refused(format!(
-                "{}: cannot write its directory member: {error}; allow this user to read and write all of it",
+                "{}: cannot write the member subdirectory: {error}; give this user read and write access to the whole \
+                 data directory",
                 dir.display()
             ))
         })?;
@@ -124,7 +128,8 @@ fn choose_layout(dir: &Path, nests: bool) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Marks the directory of a node that has its identity. A refused start leaves no mark, so a script still adds the member.
+/// Creates the files by which etcd's scripts recognise an initialised member. This happens only after a successful
+/// startup, so that after a failure a script still runs `member add`.
 pub(super) fn mark(dir: &Path) {
     if let Err(error) = layout::mark(dir) {
         tracing::warn!(

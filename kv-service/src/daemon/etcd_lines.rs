@@ -1,4 +1,4 @@
-//! Logs the lines of etcd for which scripts and test harnesses wait. Their texts and fields must stay those of etcd.
+//! Emits the etcd log lines that scripts and test harnesses wait for. Their text and fields must match etcd's.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::limits::FAILED_STEP_BACKOFF;
 use crate::node::bootstrap::GREETING_TIMEOUT;
 use crate::service::Service;
 
-/// The time between two searches for another cluster at the addresses of the members.
+/// How often to check whether the members' addresses now belong to another cluster.
 const MISMATCH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Logs the sockets that answer before the node has a cluster.
@@ -31,8 +31,9 @@ pub(super) fn listening(sockets: &[Socket]) {
 
 /// Waits until the node has caught up with a leader.
 ///
-/// A start script of Bitnami's image runs a node until a line tells whether it is still a member, and otherwise deletes
-/// its data. So these lines need evidence. `service::members` and `service::removal` have the other two.
+/// The startup script of Bitnami's image runs a node until a log line shows whether it is still a member, and deletes
+/// its data if not. Such lines must therefore never be a guess. `service::members` and `service::removal` log the other
+/// two.
 pub(super) async fn until_ready(service: &Arc<Service>, sockets: &[Socket]) {
     let caught_up = async {
         while service.parts().node.read(Consistency::Linearizable, |_| ()).await.is_err() {
@@ -46,7 +47,7 @@ pub(super) async fn until_ready(service: &Arc<Service>, sockets: &[Socket]) {
     ready(sockets);
 }
 
-/// Logs while nodes of another cluster answer at so many addresses of the members that the rest is no majority.
+/// Logs a warning while another cluster occupies so many member addresses that the rest cannot form a quorum.
 async fn report_mismatch(service: &Arc<Service>) -> Infallible {
     loop {
         sleep(MISMATCH_CHECK_INTERVAL).await;
@@ -66,7 +67,7 @@ async fn report_mismatch(service: &Arc<Service>) -> Infallible {
         if !found.contains(&own) && 2 * found.len() >= members {
             tracing::warn!(
                 error = "cluster ID mismatch",
-                "this node has the data of cluster {own}, but the nodes at the addresses of its members belong to cluster \
+                "this node has the data of cluster {own}, but the nodes at its peers' addresses belong to cluster \
                  {other}. To join them, {}",
                 service.parts().profile.words().replace
             );

@@ -1,10 +1,10 @@
-//! Migrates a data directory to the format of this program.
+//! Migrates a data directory to the current on-disk format.
 //!
 //! The migration rewrites no data, because the store reads the entries and the snapshots of format 0.
 //! Snapshots and the compaction of the log replace them over time. See ADR 0019.
 //!
-//! Invariant (origin first): the directory states format 0 durably before it states today's format. After a
-//! crash between the two steps, the next start examines the data again, and finds the same origin.
+//! Invariant (origin first): the marker file for format 0 is durable before the marker for the current format is
+//! written. After a crash in between, the next startup therefore still knows that the data began in format 0.
 
 #[cfg(test)]
 mod tests;
@@ -16,15 +16,15 @@ use crate::node::data_dir::format::FORMAT_AT_START;
 use crate::node::data_dir::{DataDirectory, FolderError, LOG, SNAPSHOTS};
 use crate::store::format_0;
 
-/// The oldest peer protocol whose programs all read both format 0 and today's format.
+/// The oldest peer protocol whose releases all read both format 0 and the current format.
 const READS_BOTH_FORMATS: u16 = 2;
 
-/// What the start of a node has found out about the format of its directory.
+/// The format of a data directory, as found at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Migration {
     /// Whether the data of the cluster began in format 0.
     has_format_0: bool,
-    /// Whether the directory states today's format.
+    /// Whether the directory has the marker for the current format.
     is_complete: bool,
 }
 
@@ -37,7 +37,7 @@ impl Migration {
         Ok(Self { has_format_0, is_complete })
     }
 
-    /// Makes the directory state its formats. Call this before the node writes an entry.
+    /// Writes the format markers. Call this before the node writes an entry.
     pub(super) fn complete<F: Fs>(self, directory: &DataDirectory<F>) -> Result<(), FolderError> {
         if self.is_complete {
             return Ok(());
@@ -45,15 +45,15 @@ impl Migration {
         if self.has_format_0 {
             directory.add_format(0)?;
             tracing::warn!(
-                "migrated the data directory from format 0: older programs can no longer use it, and this node works \
+                "migrated the data directory from format 0: older releases can no longer use it, and this node works \
                  only with members that run this version of kvd or a later one"
             );
         }
         directory.add_format(FORMAT_AT_START)
     }
 
-    /// The options of the transport. A log with entries of both formats would stop an older program, so
-    /// the node does not talk to such programs.
+    /// The options of the transport. A log with entries of both formats would stop an older release, so the node does
+    /// not connect to those releases.
     pub(super) fn transport(self) -> raft_net::ExtraOptions {
         let mut options = raft_net::ExtraOptions::default();
         if self.has_format_0 {

@@ -1,7 +1,7 @@
-//! Runs a node: starts and stops its storage, its network, the consensus module and the server for clients.
+//! Runs a node: starts and stops its storage, its peer transport, Raft and the client-facing server.
 //!
-//! A starting node first binds its ports. `opening` then locks the data directory, settles the identity of the node,
-//! and opens the directory. Threads and tasks start last.
+//! A starting node first binds its ports. `opening` then locks the data directory, determines the node's identity, and
+//! opens the log and the snapshots. Threads and tasks start last.
 //!
 //! The consensus thread runs Raft, the connections to other nodes and short applies. Workers serve the
 //! clients. The log and the snapshots have their own threads.
@@ -71,7 +71,7 @@ use signals::Signals;
 
 /// The maximum time to wait for requests in progress when the node stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum time to wait until the clients have received the last answers.
+/// The maximum time to wait until the clients have received their last responses.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs a node until the process receives SIGTERM or SIGINT.
@@ -95,11 +95,11 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
             }
             Daemon::start(&Os, config, ports, metrics, workers).await
         };
-        // A new node can wait for its peers without a time limit.
+        // A new node can wait for its peers indefinitely.
         let daemon = tokio::select! {
             started = start => started?,
             signal = signals.next() => {
-                tracing::info!("{signal}: stopped before the node has started");
+                tracing::info!("{signal}: stopped during startup");
                 return Ok(());
             }
         };
@@ -112,9 +112,9 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
             let signal = signals.next().await;
             supervisor.report(State::Stopping);
             if let Err(error) = signals::exit_on_next() {
-                tracing::warn!(%error, "cannot watch for a second signal, so it will not end the node at once");
+                tracing::warn!(%error, "cannot watch for a second signal, so the shutdown cannot be forced");
             }
-            tracing::info!("{signal}: stopping; a second signal ends the node at once");
+            tracing::info!("{signal}: stopping; send a second signal to exit immediately");
         };
         let supervised = async {
             if is_like_etcd {
@@ -172,7 +172,7 @@ fn new_journal(host: &impl BackupHost, config: &NodeConfig) -> Journal {
     Journal::new(clock).limited_to(Limit::fit(config.memory.limit, MAX_JOURNAL_BYTES, 8))
 }
 
-/// Starts to measure the memory, which the load of the store already needs.
+/// Starts memory monitoring, which must already run while the store loads.
 fn start_memory(
     config: &mut NodeConfig,
     data_dir: &Path,
@@ -287,7 +287,8 @@ impl<F: Fs> Daemon<F> {
         daemon.await_bootstrap().await
     }
 
-    /// Lets the first clients wait in the backlog while a lone founder waits for callers, so that they get no error.
+    /// Waits briefly for a new single-node cluster to form. Early clients stay in the listen backlog instead of getting
+    /// errors.
     async fn await_bootstrap(mut self) -> Result<Self, StartError> {
         let service::Parts { local, profile, .. } = self.service.parts();
         if local.cluster_id.is_some() || !Introduction::of(local).lists_only_itself() {

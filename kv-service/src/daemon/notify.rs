@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// A change of the node's state that is reported to systemd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// The ports are open, and the node answers requests. With etcd's flags, the node also serves them.
+    /// The node accepts requests. Under `kvd etcd`, it has also caught up with a leader.
     Ready,
     /// The node has begun to stop.
     Stopping,
@@ -109,8 +109,8 @@ fn address(name: &OsStr) -> io::Result<SocketAddr> {
     SocketAddr::from_pathname(name)
 }
 
-/// Returns half of the time limit in `WATCHDOG_USEC`, as `sd_watchdog_enabled(3)` recommends. If
-/// `WATCHDOG_PID` is set, the limit applies only to that process.
+/// Returns half of the timeout in `WATCHDOG_USEC`, as `sd_watchdog_enabled(3)` recommends. If `WATCHDOG_PID` is set,
+/// the limit applies only to that process.
 fn watchdog_interval(time: Option<&str>, pid: Option<&str>) -> Option<Duration> {
     let limit = time?.parse().ok().filter(|micros| *micros > 1)?;
     let applies = pid.is_none_or(|pid| pid.parse() == Ok(process::id()));

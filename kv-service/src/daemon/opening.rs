@@ -34,14 +34,14 @@ use crate::node::network::Network;
 use crate::node::{Host, promise};
 use crate::store::{Preloaded, SharedAccess};
 
-/// A node whose identity is settled, with its open directory.
+/// The open data directory and the final identity of a node that is ready to start.
 pub(super) struct Opening<F: Fs> {
     pub(super) directory: DataDirectory<F>,
     pub(super) opened: Opened<F>,
     pub(super) local: Local,
     pub(super) profile: Profile,
     pub(super) transport: raft_net::ExtraOptions,
-    /// The clusters that the node has left by a recovery.
+    /// The clusters that the node belonged to before its recoveries.
     pub(super) ancestors: Vec<ClusterId>,
     pub(super) access: SharedAccess,
     /// The state of the newest snapshot.
@@ -162,15 +162,15 @@ async fn look_ahead(
     .await
 }
 
-/// Whether the directory has other addresses for this member than its settings.
+/// Whether this member's recorded addresses differ from its configured ones.
 fn has_moved(opened: &Opened<impl Fs>, local: &Local, profile: &Profile) -> bool {
     let own = opened.configuration().and_then(|members| members.member(local.node_id));
     // The log of a new member can end before the entry with its client address.
     let Some(own) = own.filter(|own| !own.client_address.is_empty()) else { return false };
     if own.peer_address != local.peer_address && profile.is_like_etcd {
         tracing::warn!(
-            "the cluster has the peer address {} for this node, but its flags have {}: if the node has moved, run etcdctl \
-             member update, so that new members find it",
+            "the cluster records the peer address {} for this node, but its flags specify {}: if the node moved, run \
+             etcdctl member update so that new members can find it",
             own.peer_address,
             local.peer_address
         );
@@ -182,8 +182,8 @@ fn warn_of_other_scheme(members: Option<&Configuration>, id: NodeId, is_encrypte
     let Some(recorded) = members.map(|all| Details::of(all, id).peer) else { return };
     if recorded.is_encrypted() == Some(!is_encrypted) {
         tracing::warn!(
-            "the cluster has the peer URLs {} for this node, but its settings have the other scheme: run etcdctl member \
-             update, because the recorded URL decides whether other members connect with TLS",
+            "the cluster records the peer URLs {} for this node, but its settings have the other scheme: run etcdctl \
+             member update, because the recorded URL decides whether other members connect with TLS",
             recorded.urls.join(",")
         );
     }

@@ -1,4 +1,5 @@
-//! Binds the sockets of the ports, and chooses how the node connects to other nodes.
+//! Binds the client, peer and metrics ports, warns about insecure settings, and builds the connector for dialling
+//! peers.
 
 use std::fs::{Permissions, set_permissions};
 use std::future::poll_fn;
@@ -69,9 +70,9 @@ impl Ports {
     }
 }
 
-/// The certificates are those of the ports that use TLS.
+/// `peer_tls` and `client_tls` are `None` for a port without TLS.
 fn network(plan: &Plan, peer_tls: Option<Arc<Tls>>, client_tls: Option<Arc<Tls>>) -> Network {
-    // A peer port without TLS needs its certificates only for members that have switched, so the node starts without.
+    // With a plaintext peer port, certificates are only needed to dial members that use TLS, so they are optional.
     let spare = || {
         let unusable =
             |error: &TlsError| tracing::warn!("{error}; this node cannot reach a member that uses TLS");
@@ -93,7 +94,7 @@ fn network(plan: &Plan, peer_tls: Option<Arc<Tls>>, client_tls: Option<Arc<Tls>>
 fn warn_of_plain_urls(port: &Port) {
     let name = port.name;
     let remedy = match port.has_own_urls {
-        true => "use a URL with https, and certificates",
+        true => "use an https URL and configure certificates",
         false => "create certificates with kvctl cert, and set --tls-ca, --tls-cert and --tls-key",
     };
     for address in port.urls.iter().filter(|url| !url.is_encrypted()).map(|url| url.address()) {
@@ -108,15 +109,15 @@ fn warn_of_plain_urls(port: &Port) {
     }
 }
 
-/// Warns if TLS lets the client port look closed, and the port asks for no certificate.
+/// Warns if the client port looks protected by TLS but does not require client certificates.
 fn warn_of_open_client_port(client: &Port) {
     let is_reachable = |url: &&Url| url.is_encrypted() && !url.address().is_loopback();
     if let Some(url) = client.urls.iter().find(is_reachable)
         && client.tls.authority.is_none()
     {
         tracing::warn!(
-            "the client port {} has no authority, so it accepts each program that reaches it. If the cluster has no \
-             logins, set --client-ca (etcd's --trusted-ca-file)",
+            "the client port {} has no CA, so it accepts clients without a certificate. Unless authentication is \
+             enabled, set --client-ca (etcd's --trusted-ca-file)",
             url.address()
         );
     }
@@ -126,8 +127,8 @@ fn warn_of_open_client_port(client: &Port) {
 fn warn_of_open_peer_port(peer: &Port, trusts_clients: bool) {
     if peer.tls.authority.is_none() {
         tracing::warn!(
-            "the peer port has no authority, so each program that reaches it can act as a member: set --peer-ca \
-             (etcd's --peer-trusted-ca-file)"
+            "the peer port has no CA, so anyone who can reach it can act as a member: set --peer-ca (etcd's \
+             --peer-trusted-ca-file)"
         );
     } else if trusts_clients && peer.tls.servers != Servers::Node && !peer.has_allowed_names() {
         if peer.has_own_urls && peer.tls.dial_identity.is_none() {
@@ -140,8 +141,8 @@ fn warn_of_open_peer_port(peer: &Port, trusts_clients: bool) {
         }
         let which = if peer.tls.dial_identity.is_some() { "" } else { " that is also valid for servers" };
         tracing::warn!(
-            "clients and nodes have the same authority, so a client's certificate{which} can open the peer port: use \
-             two authorities, or set --peer-allowed-cn (etcd's --peer-cert-allowed-cn)"
+            "clients and nodes have the same CA, so the peer port accepts any client certificate{which}: use separate \
+             CAs, or set --peer-allowed-cn (etcd's --peer-cert-allowed-cn)"
         );
     }
 }

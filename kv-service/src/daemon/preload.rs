@@ -1,4 +1,4 @@
-//! Loads the store on its own threads, while the node verifies its snapshot and its log.
+//! Loads the store from the newest snapshot in the background, while startup verifies the snapshot and the log.
 //!
 //! The load checks each page's checksum, and leaves the digest of the whole file to that verification.
 
@@ -16,7 +16,7 @@ use crate::memory::Memory;
 use crate::node::data_dir::{DataDirectory, Opened, SNAPSHOTS};
 use crate::store::Preloaded;
 
-/// The time between two checks whether the load waits for memory.
+/// How often to check whether the load is waiting for memory.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// A running load of the newest snapshot.
@@ -26,7 +26,7 @@ pub(super) struct Preload {
 }
 
 impl Preload {
-    /// Returns `None` without a snapshot, and for a node that a program embeds: only the end of its process stops a load.
+    /// Returns `None` if there is no snapshot, or if the node is embedded, because only process exit can cancel a load.
     pub(super) fn start(directory: &DataDirectory<impl Fs>, memory: &Memory) -> Option<Self> {
         memory.limit()?;
         let dir = directory.path().join(SNAPSHOTS);
@@ -39,8 +39,8 @@ impl Preload {
         Some(Self { last, state })
     }
 
-    /// Returns the state if it is that of the snapshot which `opened` has verified. If it does not fit into the memory, the node waits for
-    /// a higher limit, and tells the reason on its ports.
+    /// Returns the loaded state if it came from the snapshot that `opened` verified. If the state does not fit in
+    /// memory, waits for a higher limit and reports the reason to probes and clients.
     pub(super) async fn finish(
         self,
         opened: &Opened<impl Fs>,

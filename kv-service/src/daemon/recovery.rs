@@ -1,7 +1,8 @@
-//! Makes one node the only voter of a new cluster, for `kvd recover` and for `--force-new-cluster`.
+//! Recovers from quorum loss by making one surviving node the only voter of a new cluster. Used by `kvd recover` and
+//! `--force-new-cluster`.
 //!
 //! [`others`] checks that the cluster no longer works. [`Examined`] changes the directory. [`advance`] completes the
-//! recovery when the node starts. [`force`] decides when the flag acts.
+//! recovery when the node starts. [`force`] runs the recovery for `--force-new-cluster`.
 
 mod advance;
 mod force;
@@ -56,8 +57,8 @@ pub enum RecoverError {
     /// The certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The program cannot contact the other members.
-    #[error("cannot ask the other members: {0}")]
+    /// The runtime for querying the other members cannot start.
+    #[error("cannot query the other members: {0}")]
     Runtime(#[source] io::Error),
     /// The log could not be written. The write may be incomplete, so run `kvd recover` again.
     #[error("data directory {}: {reason}; repair the disk, then run kvd recover again", path.display())]

@@ -47,7 +47,7 @@ pub(super) fn exit_on_next() -> io::Result<()> {
     };
     let wait = move || {
         let signal = runtime.block_on(signals.next());
-        tracing::warn!("{signal} while stopping: ended at once; acknowledged writes are safe");
+        tracing::warn!("{signal} while stopping: exiting immediately; acknowledged writes are safe");
         log_queue::flush();
         process::exit(EXIT_AT_ONCE)
     };

@@ -1,5 +1,5 @@
-//! Asks a member for the id that an operator has reserved for this node. [`roster`](super::roster) has the rules with
-//! which the leader answers.
+//! Asks the cluster for the id that `member add` reserved for this node. The leader decides by the rules in
+//! [`roster`](super::roster).
 
 use bytes::Bytes;
 use raft_net::connector::Connector;
@@ -9,7 +9,7 @@ use super::roster::{Applicant, CLAIM_TAG, ClaimAnswer, Denial};
 use crate::node::bootstrap::{GREETING_TIMEOUT, Reservation};
 use crate::node::calls::{Message, call_once};
 
-/// Returns `None` if the node at `address` gives no answer, or knows no members.
+/// Returns `None` if the node at `address` does not respond, or knows no members.
 pub(super) async fn claim(
     connector: &dyn Connector,
     local: &Local,

@@ -1,4 +1,5 @@
-//! What only `kvd` knows about members: URL schemes, reserved ids, and nodes that were restored from the same file.
+//! Membership features that `kvd` adds to those of `node`: ids reserved by `etcdctl member add`, per-member TLS, and
+//! forming a cluster from nodes that were restored from the same backup.
 
 mod claim;
 pub(crate) mod newcomer;

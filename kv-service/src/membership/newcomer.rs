@@ -1,4 +1,5 @@
-//! Settles the identity of a node without a cluster, before its consensus module starts.
+//! Determines the identity of a new or restored node before Raft starts. A new node adopts the id that `member add`
+//! reserved for it, if any. A restored node agrees on a cluster with the other restored nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +30,8 @@ pub(crate) struct Start<'a, F: Fs> {
 }
 
 impl<F: Fs> Start<'_, F> {
-    /// Lets a new node adopt the id that is reserved for it, and lets a restored node meet the other restored nodes.
-    /// Both can wait for other nodes without a time limit. `local` describes the node with a given id. Cancel-safe.
+    /// Does nothing for an existing member. May wait indefinitely for other nodes. `local` describes the node with a
+    /// given id. Cancel-safe.
     pub(crate) async fn prepare(mut self, local: impl Fn(NodeId) -> Local) -> Result<(), StartError> {
         let (directory, profile) = (self.directory, self.profile);
         directory.complete_adoption(self.log)?;
@@ -64,12 +65,12 @@ impl<F: Fs> Start<'_, F> {
             && reserved != id
         {
             directory.adopt(reserved, self.log)?;
-            tracing::info!(id = %reserved, "this node has adopted the id that was reserved for it");
+            tracing::info!(id = %reserved, "this node adopted the id that was reserved for it");
         }
         Ok(())
     }
 
-    /// Answers greetings until the decision is neither to wait nor to refuse.
+    /// Answers peer greetings for as long as the decision is to wait. Returns a refusal as an error.
     pub(super) async fn decide(
         &mut self,
         local: &Local,

@@ -1,4 +1,4 @@
-//! How a node presents itself to its cluster.
+//! Derives from a node's membership settings ([`Profile`]) what it tells its peers, and which bootstrap rules apply.
 
 use raft_net::Local;
 
@@ -8,7 +8,7 @@ use crate::node::bootstrap::{Rules, Statement};
 use crate::node::remedies::RemedyTexts;
 use crate::{CLUSTER_VERSION, INITIAL_CLUSTER_VERSION};
 
-/// The token of etcd's nodes that have none of their own.
+/// etcd's default for `--initial-cluster-token`.
 const DEFAULT_TOKEN: &str = "etcd-cluster";
 
 impl Profile {

@@ -1,11 +1,12 @@
-//! Makes one cluster of nodes that were restored separately from the same file.
+//! Forms one cluster from nodes that were restored separately from the same backup file.
 //!
 //! Each directory has the same snapshot, a random node id, and no cluster. The nodes create their cluster by the rule
-//! of [`decide`](crate::node::bootstrap::decide), with the digest of the file as a statement. The first configuration is the
-//! entry after the snapshot. A node that is restored again has another id, so that configuration does not list it.
+//! of [`decide`](crate::node::bootstrap::decide), and compare the file's digest in their handshakes. The first
+//! configuration is the entry after the snapshot. A node that is restored again has another id, so that configuration
+//! does not list it.
 //!
 //! Invariant (same past): the consensus module starts only after the node knows its cluster. Otherwise any cluster
-//! could add the node, and would take the snapshot for a part of its own log.
+//! could add the node, and would mistake the snapshot for part of its own log.
 
 use raft_core::block::{BlockBuilder, EntryKind};
 use raft_core::configuration::{Configuration, Member, MemberRole};
@@ -35,7 +36,7 @@ pub(crate) struct Seed {
     pub(crate) digest: String,
     pub(crate) token: Option<String>,
     pub(crate) peer_address: String,
-    /// The peer addresses of all members, with the node's own.
+    /// The peer addresses of all members, including this node's.
     pub(crate) join: Vec<String>,
 }
 
@@ -72,15 +73,15 @@ fn join_cluster(cluster_id: ClusterId) -> Write {
 
 impl Seed {
     pub(crate) fn write<F: Fs>(&self, directory: &DataDirectory<F>) -> Result<(), FolderError> {
-        directory.write_seed(&postcard::to_stdvec(self).expect("postcard encodes texts"))
+        directory.write_seed(&postcard::to_stdvec(self).expect("strings always serialize"))
     }
 
     pub(super) fn read<F: Fs>(directory: &DataDirectory<F>) -> Result<Option<Self>, FolderError> {
         directory.read_seed(|bytes| postcard::from_bytes(bytes).ok())
     }
 
-    /// Waits for the other nodes, and stores the cluster in the directory. A node tells its cluster to others only
-    /// after the seed is removed, so it can decide again after a crash.
+    /// Waits for the other nodes, and stores the cluster in the directory. A node announces its cluster id only after
+    /// the seed is removed, so it can decide again after a crash.
     pub(super) async fn form_cluster<F: Fs>(
         self,
         mut start: Start<'_, F>,

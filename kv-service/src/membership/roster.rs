@@ -1,4 +1,4 @@
-//! Decides the changes of the members that etcd's operators and joining nodes request. It performs no I/O.
+//! Validates and plans the membership changes that etcd's member API and joining nodes request. Does no I/O.
 //!
 //! An operator *reserves* an id for a peer address. The member is *unstarted* until a node *claims* the id. The
 //! claim contains a *ticket*: the random id of the node's empty log.
@@ -6,7 +6,8 @@
 //! Invariant (one claim): only one ticket ever gets a reserved id. The configuration records the ticket, and the
 //! leader appends a change only to the configuration from which it was derived. A wiped node has a new ticket.
 //!
-//! The order of the fields and variants in this file is part of the peer protocol and of the stored notes.
+//! The order of the fields and variants in this file is part of the peer protocol and of the *notes*, the per-member
+//! metadata in the Raft configuration.
 
 #[cfg(test)]
 mod tests;
@@ -65,7 +66,7 @@ impl Details {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("postcard encodes texts and numbers")
+        postcard::to_stdvec(self).expect("strings and numbers always serialize")
     }
 }
 
@@ -76,8 +77,8 @@ pub(crate) fn peer_addresses(members: &Configuration, id: NodeId) -> Vec<String>
     urls.iter().filter_map(|url| Some(url.parse::<Url>().ok()?.address().reachable().to_string())).collect()
 }
 
-/// Whether etcd's clients see a learner. A member whose id was reserved for a voter is none, although it votes
-/// only after it has caught up.
+/// Whether etcd clients see this member as a learner. A member that was reserved as a voter is shown as a voter,
+/// although it votes only after it has caught up.
 pub(crate) fn is_learner(members: &Configuration, member: &Member) -> bool {
     match member.role {
         MemberRole::Promotable => Details::of(members, member.id).source == IdSource::Node,
@@ -177,7 +178,7 @@ pub(crate) enum ClaimAnswer {
     Decided(Edited),
     /// The node that answers knows no members.
     NoCluster,
-    /// No leader has decided. `is_reserved` is the opinion of the node that answers.
+    /// No leader has decided. `is_reserved` reflects the responding node's own member list.
     Open {
         is_reserved: bool,
     },
@@ -198,7 +199,7 @@ impl Edit {
                 let member = Member {
                     id: *id,
                     role: new_role(members, *id, peer, *is_learner, max_learners)?,
-                    // The program is not known yet, so the member must not allow a higher cluster version.
+                    // The member's release is not known yet, so the member must not allow a higher cluster version.
                     newest_version: members.cluster_version(),
                     name: format!("unstarted-{id}"),
                     peer_address: peer.address.clone(),
@@ -270,7 +271,7 @@ fn claim(members: &Configuration, node: &Applicant) -> Result<(Member, Details),
     Ok((node.member(member.id, member.role, &member.peer_address), details))
 }
 
-/// Checks that the cluster has room for a new member, and returns the member's role.
+/// Checks that the cluster can accept a new member, and returns the member's role.
 fn new_role(
     members: &Configuration,
     id: NodeId,

@@ -1,4 +1,4 @@
-//! Decides for each connection to another node whether it uses TLS, while the members of a cluster can have both schemes.
+//! Chooses TLS or plaintext for each peer connection, in a cluster whose members mix `http` and `https` peer URLs.
 //!
 //! Invariant (never lowered): if the recorded URL of a member has TLS, each connection to that member has TLS, at any
 //! address. Neither an announced address nor the operator's list changes that. Only `member update` does.
@@ -16,7 +16,7 @@ use raft_net::tls::{Tls, TlsConnector};
 use super::roster::Details;
 use crate::config::url::Url;
 
-/// Marks a result of a lookup that the node tries with TLS, after it has tried the same one without.
+/// Prefixes a resolved address that is retried with TLS after a plaintext attempt.
 const WITH_TLS: &str = "tls+";
 
 /// What a node with certificates knows about the schemes of the others.
@@ -24,7 +24,7 @@ const WITH_TLS: &str = "tls+";
 pub(crate) struct Schemes {
     /// `None` if the files are unusable. The node then reaches only the members without TLS.
     tls: Option<Arc<Tls>>,
-    /// The URLs in the operator's list. They apply until the configuration has one.
+    /// The peer URLs from the flags, used for members that have no recorded URL yet.
     listed: Vec<Url>,
     /// Whether this node's own URL has TLS. This applies to a node without a known URL.
     is_encrypted: bool,
@@ -85,8 +85,8 @@ impl Connector for Route {
         self.connect_resolved(address, address).await
     }
 
-    /// TLS is the second attempt for a URL without it. A node that has missed the switch of the leader could otherwise
-    /// not answer that leader, and so would never get the new URL.
+    /// Falls back to TLS for a plaintext URL. Otherwise, a node that missed the leader's move to TLS could not respond
+    /// to that leader, and would never learn the new URL.
     async fn resolve(&self, address: &str) -> io::Result<Vec<String>> {
         let mut found = PeerConnector.resolve(address).await?;
         if self.schemes.tls.is_some() && !self.schemes.needs_tls(self.peer, address) {
@@ -103,7 +103,7 @@ impl Connector for Route {
             None => return PeerConnector.connect_resolved(address, resolved).await,
         };
         let unusable = || {
-            io::Error::other("the member needs TLS: repair the peer certificate of this node, and restart it")
+            io::Error::other("the member needs TLS: fix this node's peer certificate, and restart this node")
         };
         TlsConnector::new(PeerConnector, self.schemes.tls.clone().ok_or_else(unusable)?)
             .connect_resolved(address, resolved)

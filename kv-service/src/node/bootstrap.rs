@@ -1,8 +1,13 @@
-//! Starts a node as a member of one cluster.
+//! Cluster bootstrap: whether a starting node creates a cluster, joins one, resumes as a member, waits or refuses to
+//! run.
 //!
-//! [`decision`] has all rules, and performs no I/O. [`contacts`] collects the answers of the other nodes for it, and
+//! Nodes learn about each other through *greetings*, handshakes on the peer port that work without membership. The
+//! *listed* nodes are those in `--join` or `--initial-cluster`.
+//!
+//! [`decision`] has all rules, and performs no I/O. [`contacts`] collects the other nodes' responses for it, and
 //! [`reason`] explains its results. [`join_cluster`] carries out the decision for a node without a cluster, and
-//! [`member`] for a node that has one. [`survivors`] repeats a part of it while the node runs.
+//! [`member`] for a node that has one. [`survivors`] keeps checking, while the node runs, that no other member was
+//! recovered as a new cluster.
 
 mod contacts;
 mod decision;
@@ -37,7 +42,8 @@ pub(crate) use survivors::{Ended, RecoveredLearner, SurvivorSearch};
 /// The interval at which a node logs again why it still waits.
 const REMINDER: Duration = Duration::from_secs(5);
 
-/// Members drop connections while they finish a takeover and load the store, so for this long, silence is no failure.
+/// Members drop connections while they finish a takeover and load the store, so an unresponsive peer is not reported
+/// for this long.
 const TAKEOVER_GRACE: Duration = Duration::from_secs(15);
 
 /// Publishes the reason why this node does not serve requests. The node's status shows the reason. The value
@@ -133,7 +139,7 @@ impl<'a> WaitLogger<'a> {
         };
         let text = reason.explain(self.words, self.origin);
         let still = if is_repeated { "still " } else { "" };
-        // A silent node is usual at first, because the nodes do not start at the same moment.
+        // An unresponsive node is normal at first, because the nodes do not start at the same moment.
         match reason.is_usual() || !is_repeated && matches!(reason, Reason::Silent { .. }) {
             true => tracing::info!("{still}waiting: {text}"),
             false => tracing::warn!("{still}waiting: {text}"),

@@ -1,4 +1,5 @@
-//! Requests and answers between nodes, over the peer port. The limits of the client port do not apply.
+//! RPC between nodes, over the peer port. A *call* is a request and its response ([`Answer`]). Each is one frame, with
+//! a small *head* and a payload, the *tail*. The limits of the client port do not apply.
 //!
 //! ```text
 //! request  head: id | cluster of the caller (postcard) | head of the application    tail: of the application
@@ -30,7 +31,7 @@ pub(crate) use server::{Handler, Origin, Responder, Server};
 
 const PING: u64 = 0;
 
-/// The start of the last frame of a stream. Older programs ignore it, as they ignore each answer to a ping.
+/// The start of the last frame of a stream. Older releases ignore it, like any ping response.
 const GOODBYE: AnswerStart = (PING, Verdict::Unknown);
 
 /// The start of a frame that shows the caller that its bytes arrive. It is also the first frame of a peer's stream, where
@@ -38,7 +39,8 @@ const GOODBYE: AnswerStart = (PING, Verdict::Unknown);
 /// send it, and would close the main stream when a second one opens.
 const PROGRESS: AnswerStart = (PING, Verdict::Done { committed: None });
 
-/// The unanswered payload from which a main stream has a backlog. It takes half a second at 1 Mbit/s.
+/// A main stream has a backlog when more than this many payload bytes await a response. Sending them takes half a
+/// second at 1 Mbit/s.
 const MAIN_STREAM_BYTES: usize = 64 << 10;
 
 /// A request or an answer of the application.

@@ -6,18 +6,18 @@
 //!       snap/   snapshots (raft-snapshot)
 //!       …       small files, which `small_files` lists
 //! ```
-//! The program locks the directory first. The program then reads the snapshots, opens the log (which must
-//! continue from the newest valid snapshot), and opens the snapshots for writing. A directory without a log and
-//! without snapshots is new. A new directory gets a new node id, which no other directory ever uses.
+//! A node locks the directory first. It then reads the snapshots, opens the log (which must continue from the newest
+//! valid snapshot), and opens the snapshots for writing. A directory without a log and without snapshots is new. A new
+//! directory gets a new node id, which no other directory ever uses.
 //!
-//! Invariant (refusal changes nothing): the program repairs a directory only after it has checked the
-//! whole directory. A directory that is refused is unchanged, and the error lists all problems.
+//! Invariant (refusal changes nothing): a node repairs a directory only after it has checked the whole directory. A
+//! directory that is refused is unchanged, and the error lists all problems.
 //!
 //! Invariant (one-identity): a node id is created only if there is neither a log nor a snapshot. If
-//! there is a snapshot but no log, the node has lost its term and vote, and the program refuses the directory.
+//! there is a snapshot but no log, the node has lost its term and vote, and the directory is refused.
 //!
 //! If the log starts after the end of the newest valid snapshot, the node has lost a snapshot. Only another
-//! member can replace that snapshot, so the program refuses the directory unless the node has peers.
+//! member can replace that snapshot, so the directory is refused unless the node has peers.
 
 mod error;
 pub(crate) mod format;
@@ -162,7 +162,7 @@ pub(crate) fn is_locked(path: &Path) -> io::Result<bool> {
 }
 
 impl<F: Fs> DataDirectory<F> {
-    /// Like [`lock`](DataDirectory::lock), on any file system. Refuses a directory of a newer program.
+    /// Like [`lock`](DataDirectory::lock), on any file system. Refuses a directory written by a newer release.
     pub(crate) fn lock_on(fs: F, path: &Path) -> Result<Self, FolderError> {
         stated_formats(&fs, path)?;
         make_directory(&fs, path)?;
@@ -331,7 +331,7 @@ impl Findings {
     /// Writes log messages about the problems that were found in the data directory.
     pub(crate) fn trace(&self) {
         for damaged in &self.snapshots.damaged {
-            tracing::warn!("ignored a damaged snapshot: {damaged}");
+            tracing::warn!("ignored a corrupt snapshot: {damaged}");
         }
         for refused in &self.snapshots.refused {
             tracing::warn!("cannot clean up the snapshot directory: {refused}");
@@ -339,8 +339,8 @@ impl Findings {
         if let Some(torn) = &self.log.torn_tail {
             let (file, pages) = (torn.path.display(), torn.pages);
             tracing::warn!(
-                "the log ends after entry {} in {file} at byte {}. The {pages} pages after it were never acknowledged, or \
-                 are damaged: {}",
+                "the log ends after entry {} in {file} at byte {}. The {pages} pages after it were never acknowledged, \
+                 or are corrupt: {}",
                 torn.after,
                 torn.offset,
                 torn.fault
@@ -348,14 +348,14 @@ impl Findings {
         }
         if self.log.metadata_repaired {
             tracing::warn!(
-                "one of the two copies of term and vote was incomplete; restored it from the other one"
+                "one of the two stored copies of the term and vote was incomplete; repaired it from the other copy"
             );
         }
         if let Some(base) = self.lost_through {
-            tracing::error!("the snapshot that covers entry {base} is damaged or missing: {AWAIT_SNAPSHOT}");
+            tracing::error!("the snapshot that covers entry {base} is corrupt or missing: {AWAIT_SNAPSHOT}");
         }
         if let Some(base) = self.log.reset_to {
-            tracing::info!(%base, "the log ends before the newest snapshot; it continues after the snapshot");
+            tracing::info!(%base, "the log ends before the newest snapshot; reset the log to continue after the snapshot");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The errors that prevent the start of a node.
+//! The errors that prevent a node from starting.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,8 +16,8 @@ use crate::node::remedies::LEFT_BEHIND;
 pub enum StartError {
     /// The node cannot write the snapshot that completes `kvd recover`.
     #[error(
-        "data directory {}: cannot complete kvd recover: {source}. No data is lost: check that the disk has room for a \
-         snapshot, and start the node again",
+        "data directory {}: cannot complete kvd recover: {source}. No data is lost: check that the disk has free space \
+         for a snapshot, and start the node again",
         dir.display()
     )]
     #[non_exhaustive]
@@ -39,7 +39,7 @@ pub enum StartError {
         /// The error of the operating system.
         source: io::Error,
     },
-    /// The cluster has a later version of the application than this program.
+    /// The cluster has a later version of the application than this binary.
     #[error("data directory {}: {reason}", dir.display())]
     #[non_exhaustive]
     OldApplication {
@@ -64,7 +64,7 @@ pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The data directory has data of etcd that the node cannot take over, or cannot get its layout.
+    /// The data directory holds etcd data that the node cannot take over, or its layout cannot be created.
     #[error("data directory {reason}")]
     #[non_exhaustive]
     EtcdFolder {
@@ -87,16 +87,16 @@ pub enum StartError {
         /// The name on the command line.
         expected: String,
     },
-    /// This program is too old to support the cluster version.
+    /// This binary is too old to support the cluster version.
     #[error(
-        "data directory {}: its cluster has version {needed}, but this program supports only versions up to {found}: start the newer \
-         program again, as on the other nodes",
+        "data directory {}: its cluster has version {needed}, but this binary supports only versions up to {found}: \
+         start the newer binary that the other nodes run",
         dir.display()
     )]
     TooOld {
         /// The path of the data directory.
         dir: PathBuf,
-        /// The newest version that this program supports.
+        /// The newest version that this binary supports.
         found: u32,
         /// The version of the cluster.
         needed: u32,
@@ -148,13 +148,13 @@ pub enum StartError {
     #[error("{}", chain(.0))]
     Node(#[from] raft_core::StartError),
     /// The operating system cannot create a thread.
-    #[error("cannot start a thread: {0}; raise the limit of processes")]
+    #[error("cannot start a thread: {0}; raise the process limit (ulimit -u)")]
     Threads(#[source] io::Error),
     /// The runtime cannot start.
-    #[error("cannot start the runtime: {0}; raise the limit of open files")]
+    #[error("cannot start the runtime: {0}; raise the open-file limit (ulimit -n)")]
     Runtime(#[source] io::Error),
     /// The signal handlers cannot be installed.
-    #[error("cannot watch for signals: {0}")]
+    #[error("cannot install signal handlers: {0}")]
     Signals(#[source] io::Error),
     /// A `DiskApplication` cannot read its stored entry id.
     #[error(
@@ -173,8 +173,8 @@ fn listen_remedy(kind: io::ErrorKind, port: &str) -> String {
         _ if port == "metrics" => "choose another --listen-metrics".to_owned(),
         io::ErrorKind::AddrInUse => format!("stop the process that uses it, or choose another --{port}"),
         io::ErrorKind::AddrNotAvailable => format!(
-            "this machine does not have that address: set --{port} to an address that it has, or to 0.0.0.0; if others \
-             reach it at another address, set that with --advertise-{port}"
+            "this machine does not have that address: set --{port} to a local address or to 0.0.0.0; if the node is \
+             reached through a different address, set that with --advertise-{port}"
         ),
         io::ErrorKind::PermissionDenied => format!(
             "this user may not listen on that port: choose a --{port} of at least 1024, or grant \

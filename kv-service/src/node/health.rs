@@ -1,4 +1,5 @@
-//! The problems of a running node or replica, as values. Readers decide by the kind, and never by the words of a message.
+//! The health problems of a running node or replica, and the detection of stalled replication. Code that reacts to a
+//! problem must match on its [`ProblemKind`], never on its message.
 
 use std::time::Duration;
 
@@ -117,9 +118,9 @@ impl NetworkFault {
     }
 }
 
-/// Notices that a position in the log stands still while entries wait behind it.
+/// Detects that a log index has stopped advancing although entries are pending.
 ///
-/// It counts checks instead of reading a clock, so a suspended process does not take its own absence for a stall.
+/// It counts checks instead of reading a clock, so a suspended process does not mistake the pause for a stall.
 pub(crate) struct StallDetector {
     interval: Duration,
     timeout: Duration,
@@ -133,7 +134,7 @@ impl StallDetector {
         Self { interval, timeout: stall_timeout(election_timeout), waiting_at: None, waited: Duration::ZERO }
     }
 
-    /// Returns whether `position` has stood before `goal` for too long.
+    /// Returns whether `position` has been stuck below `goal` for too long.
     pub(crate) fn check(&mut self, position: LogIndex, goal: LogIndex) -> bool {
         let waiting_at = (position < goal).then_some(position);
         if waiting_at.is_some() && waiting_at == self.waiting_at {

@@ -1,4 +1,4 @@
-//! What a node needs from its machine, besides the network. The simulation of whole nodes has its own host.
+//! Abstracts a node's disk, threads, clock and randomness, so that the whole-node simulation can replace them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ pub(crate) trait Host {
     /// Creates the data directory if it does not exist, and locks it.
     fn lock(&self, dir: &Path) -> Result<DataDirectory<Self::Fs>, FolderError>;
 
-    /// Makes the stores work in the background.
+    /// Runs the log and the snapshot store in the background.
     fn run(
         &self,
         log: SegmentedLog<Self::Fs>,

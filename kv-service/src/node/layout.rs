@@ -1,17 +1,19 @@
-//! Finds the data of a node in its data directory, which etcd and its scripts can use too.
+//! Locates a node's files within its data directory. There are two layouts, because `kvd etcd` shares the directory
+//! with etcd's tools and deployment scripts.
 //!
 //! ```text
 //! flat     DIR/LOCK, log/, snap/, …     see `node::data_dir`
 //!          DIR/member                   a plain file, under kvd etcd
 //! nested   DIR/member/kvd/LOCK, …
 //!          DIR/member/snap              a plain file
-//!          DIR/member/wal/….wal         a plain text, from the time at which the node has its identity
+//!          DIR/member/wal/….wal         a placeholder, created once the node has its identity
 //! ```
 //! Scripts reset a member by deleting `member`, and test `member/wal` to learn whether it has data. So a new directory of
 //! `kvd etcd` is nested. No directory changes its layout.
 //!
-//! Invariant (etcd fails here): etcd needs the directories `member` and `member/snap`. A plain file in their place ends it
-//! before it writes anything. Older releases take `member/snap` for the data of etcd, and refuse the directory.
+//! Invariant (etcd fails here): etcd needs the directories `member` and `member/snap`. A plain file in their place
+//! makes etcd exit before it writes anything. Older releases mistake `member/snap` for etcd's data, and refuse the
+//! directory.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -67,7 +69,7 @@ pub(crate) fn aside(dir: &Path, nests: bool) -> PathBuf {
     if nests { dir.join(MEMBER).join(ASIDE) } else { dir.join(ASIDE) }
 }
 
-/// The first free path `dir/NAME.old-N`, to which files can move without meeting older ones.
+/// The first free path `dir/NAME.old-N`, to which files can move without overwriting older ones.
 pub(crate) fn unused_old_path(dir: &Path, name: &str) -> PathBuf {
     let mut paths = (1..).map(|number| dir.join(format!("{name}.old-{number}")));
     paths
@@ -84,7 +86,7 @@ pub(crate) enum Contents {
     Etcd,
     /// The data of `kvd`, and other data of `kvd` or of etcd.
     Several,
-    /// The path names the directory `member` of a data directory.
+    /// The path is the `member` subdirectory of a data directory.
     Member,
 }
 
@@ -111,16 +113,16 @@ impl Contents {
         let problem = match self {
             Self::Nothing | Self::Flat | Self::Nested => return None,
             Self::Etcd => {
-                "contains the data of etcd. To take it over, start kvd etcd with the flags of etcd. Otherwise, choose \
-                 another directory, or move its directory member away"
+                "contains the data of etcd. To take it over, start kvd etcd with the same flags as etcd. Otherwise, \
+                 choose another directory, or move the member subdirectory aside"
             }
             Self::Several => {
-                "contains the data of kvd, and in its directory member also the data of etcd or of another node. If etcdutl \
-                 has restored that data, move all other files away, and member/kvd too. Otherwise, move the directories in \
-                 member away, except for kvd"
+                "contains kvd data, but its member subdirectory also holds the data of etcd or of another node. If you \
+                 restored that data with etcdutl, move aside member/kvd and everything outside member. Otherwise, move \
+                 aside every directory in member except member/kvd"
             }
             Self::Member => {
-                "is the directory member, with the data of etcd or of kvd: name the directory above it"
+                "is a member subdirectory, which holds the data of etcd or kvd: specify its parent directory"
             }
         };
         Some(format!("{} {problem}", dir.display()))

@@ -1,5 +1,5 @@
-//! What each node of a cluster needs, whatever its state machine is: the data directory, the decision at the start, the
-//! calls between nodes, and the changes of the members. `kvd` and the library in `replica` both build on it.
+//! The parts of a node that are independent of its state machine: the data directory, cluster bootstrap, RPC between
+//! nodes, and membership changes. Both `kvd` and the `replica` library build on them.
 
 #![cfg_attr(
     not(feature = "server"),

@@ -119,14 +119,15 @@ impl Network {
     }
 }
 
-/// The identity of a tool that asks other nodes. The id of its directory could belong to a running original.
+/// A placeholder identity for tools that query nodes. The tool's data directory may be a copy of a running node's, so
+/// its id cannot be used.
 pub(crate) fn anonymous(name: &str) -> Local {
     let node_id = NodeId::new(u64::MAX).expect("not zero");
     let (peer_address, client_address, cluster_id, join) = Default::default();
     Local { node_id, name: name.to_owned(), peer_address, client_address, cluster_id, join }
 }
 
-/// Whether no program answers at the address of a node.
+/// Whether nothing responds at a node's address.
 pub(crate) fn is_unanswered(error: &ConnectionError) -> bool {
     match error {
         ConnectionError::HandshakeTimeout(_) | ConnectionError::Stalled(_) => true,
@@ -135,7 +136,7 @@ pub(crate) fn is_unanswered(error: &ConnectionError) -> bool {
     }
 }
 
-/// An error of the TLS handshake means that a program has answered.
+/// A TLS handshake error proves that something is listening.
 pub(crate) fn has_answered(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }

@@ -1,4 +1,5 @@
-//! Keeps what the transport has learned about moved members and their copies across restarts.
+//! Persists what the transport knows about members that changed address, and about clones (nodes started from a copy of
+//! a member's data directory), so that a detected clone is still rejected after a restart.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ where
     sender
 }
 
-/// Records that the node has stopped writing, so that its directory can move to the address of a caught copy.
+/// Records a clean shutdown, after which this directory may move even to an address where a clone was detected.
 pub(crate) async fn record_clean_stop(files: &SideFiles) {
     let files = files.clone();
     let record = spawn_blocking(move || {

@@ -1,7 +1,8 @@
-//! Lets a node keep its promise to a leader across a restart with a shorter election timeout.
+//! Keeps lease reads safe when a node restarts with a shorter election timeout.
 //!
-//! With lease reads, a follower promises not to vote for one election timeout. After a start, it keeps a promise of its
-//! current timeout, because it does not store each one. `[Ongaro §6.4.1]`
+//! With lease reads, a follower promises not to vote for one election timeout. Individual promises are not stored, so a
+//! restarted node withholds its vote for its current timeout. If the previous run had a longer timeout, startup first
+//! waits that long. `[Ongaro §6.4.1]`
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use tokio::time::sleep;
 
 use super::data_dir::{SideFiles, SmallFile};
 
-/// Waits until no promise of the last run can be longer than those of this one. Call it before the node starts.
+/// Waits out the previous run's election timeout if necessary, and records the current one. Call it before the node
+/// starts.
 pub(crate) async fn outlast_earlier(files: &SideFiles, options: &Options) {
     let earlier: Option<Duration> = files.load(SmallFile::Promise);
     let current = options.lease.map(|_| options.election_timeout);

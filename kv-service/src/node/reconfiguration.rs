@@ -1,4 +1,4 @@
-//! Changes the members on the leader. The changes of `kvctl`, of etcd's API and of a `Replica` all take this path.
+//! Performs membership changes on the leader, for `kvctl`, the etcd API and `Replica`.
 //!
 //! The consensus module checks whether a change is valid. This module also checks whether enough voters would be
 //! reachable after the change. Otherwise the cluster could no longer commit entries, and could not undo the change.
@@ -15,7 +15,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, NodeId};
 use tokio::time::{Instant, sleep};
 
-/// Why the members have not changed, or may not have changed. `D` is the caller's own reason.
+/// Why a membership change failed or has an unknown outcome. `D` is the caller's own reason.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unchanged<D = Infallible> {
     #[error("{0}")]
@@ -29,7 +29,7 @@ pub(crate) enum Unchanged<D = Infallible> {
     Propose(#[from] ProposeError),
 }
 
-/// The changes of the members, and their new notes.
+/// The membership changes, and the new per-member metadata (notes).
 pub(crate) type Plan = (Vec<MemberChange>, BTreeMap<NodeId, Vec<u8>>);
 
 /// The pause before the next attempt, while an earlier change is in progress or the leader is new.

@@ -1,10 +1,11 @@
-//! Remedies for the operator of a node. Several error messages contain these texts.
+//! Advice that several error messages share. [`RemedyTexts`] has one set each for `kvd run`, `kvd etcd` and the
+//! library, so that a message names the flags and commands that its reader uses.
 
 /// The remedy for a missing data directory. Restoring an older copy of the directory is dangerous: the
 /// node could vote twice in one term, and would lack entries that it has acknowledged. The error
-/// messages of `raft-log` contain the same warning for a damaged log.
+/// messages of `raft-log` contain the same warning for a corrupt log.
 pub(crate) const PUT_BACK: &str = "\
-    put back this directory in its latest state, never an older copy: an older copy lacks votes and acknowledged writes. \
+    put back this directory in its latest state, never an older copy, which lacks votes and acknowledged writes. \
     Otherwise,";
 
 /// The remedy for a data directory that cannot be restored.
@@ -20,7 +21,7 @@ pub(crate) const AWAIT_SNAPSHOT: &str = "\
 /// The remedy for a node of the old cluster after `kvd recover` has created a new cluster from another node.
 /// Error messages append this text to their description of the problem.
 pub(crate) const LEFT_BEHIND: &str = "\
-    a node of the old cluster can return: move its data aside, start it with --join-existing and with the recovered \
+    a node of the old cluster can rejoin: move its data aside, start it with --join-existing and with the recovered \
     node in --join, and add it with kvctl member add";
 
 /// The settings and the commands that an operator uses.
@@ -73,11 +74,11 @@ impl RemedyTexts {
         add_new: "run etcdctl member add, and start this node again with the printed variables",
         replace: "if a majority of the members is up, move the data aside, run etcdctl member remove and etcdctl member add, \
                   and start this node with the printed variables. If a majority is permanently lost, see kvd recover --help",
-        rejoin: "run etcdctl member add at the recovered node, and start the node with the printed variables \
-                 and an empty data directory",
+        rejoin: "run etcdctl member add against the recovered node, and start the node with the printed variables and \
+                 an empty data directory",
         add_again: "run etcdctl member add, and start it with the printed variables and an empty data directory",
         update: "etcdctl member update",
-        create_at_once: "start this node once with the variable KV_CREATE_AT_ONCE=true",
+        create_at_once: "start this node once with the environment variable KV_CREATE_AT_ONCE=true",
     };
 
     /// The functions of `Replica`.

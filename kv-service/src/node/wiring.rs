@@ -81,7 +81,7 @@ impl<F: Fs> Connected<F> {
         transport.streams = Some(accepted);
         transport.places = Some(places::keep(files.clone(), SmallFile::Addresses));
         transport.lineage = Some(places::keep(files, SmallFile::Lineage));
-        // Silent connections must leave most places to the members.
+        // Connections that never finish a handshake must leave most slots to the members.
         let max_pending_handshakes = max_incoming.div_ceil(4);
         // A snapshot may have as many bytes in flight as entries may, a limit that follows the node's memory.
         let defaults = raft_net::Options::default();

@@ -1,8 +1,8 @@
 //! Prints the contents of a node's files, for `kvd inspect`.
 //!
 //! An inspection changes no file, and does not prevent the start of the node. It also works if the node is
-//! running or the files are damaged. Each function writes its result to `out`, and returns whether the files
-//! are intact.
+//! running or the files are corrupt. Each function writes its result to `out`, and returns whether the files are
+//! intact.
 
 mod commands;
 mod log;
@@ -47,7 +47,7 @@ pub enum InspectError {
 }
 
 impl InspectError {
-    /// Whether damage has kept the inspection from reading the files.
+    /// Whether corruption kept the inspection from reading the files.
     #[must_use]
     pub const fn is_damage(&self) -> bool {
         matches!(self, Self::Log(error) if is_loss(error))

@@ -41,11 +41,11 @@ pub struct Survivor {
     examined: Examined<StdFs>,
     directory: DataDirectory,
     bump: Option<u64>,
-    /// When the node has last written to its log, by the clock that it had then.
+    /// The modification time of the log.
     written_ms: u64,
 }
 
-/// Returns the newest time of the files in a directory, or 0.
+/// Returns the latest modification time of the files in a directory, or 0.
 fn last_write_ms(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     let times =
@@ -72,7 +72,7 @@ impl Survivor {
         Ok(Self { examined, directory, bump: None, written_ms })
     }
 
-    /// Lets the revision advance by `count`, instead of to the time in microseconds.
+    /// Advances the revision by `count`, instead of to the current Unix time in microseconds.
     pub const fn bump_revision(&mut self, count: NonZero<u64>) {
         self.bump = Some(count.get());
     }
@@ -84,7 +84,7 @@ impl Survivor {
     }
 
     /// Requests the status of the other members, to find out whether the cluster still works
-    /// without this node. This check takes one second if a member does not answer.
+    /// without this node. This check takes a few seconds if a member does not answer.
     ///
     /// # Errors
     /// [`RecoverError::Alive`] if the cluster works or may work. [`RecoverError::Tls`] or
@@ -190,7 +190,7 @@ impl fmt::Display for Prospect<'_> {
 pub struct Outlook<'a>(pub &'a Report);
 
 impl Outlook<'_> {
-    /// The same instructions with the tools of etcd.
+    /// The same instructions for `etcdctl`.
     #[must_use]
     pub fn for_etcd(self) -> String {
         let Report { survivor, new_cluster, configuration, .. } = self.0;
@@ -243,13 +243,13 @@ fn role(role: MemberRole) -> &'static str {
     match role {
         MemberRole::Voter => "voter",
         MemberRole::Learner | MemberRole::Promotable | MemberRole::Leaving => {
-            "learner. WARNING: it can lack acknowledged writes; if a voter survives, recover that one instead"
+            "learner. WARNING: it may lack acknowledged writes; if a voter survives, recover that voter instead"
         }
         MemberRole::Incoming => {
-            "joining voter. WARNING: it can lack writes that were acknowledged before the current membership change"
+            "joining voter. WARNING: it may lack writes that were acknowledged before the current membership change"
         }
         MemberRole::Outgoing | MemberRole::Demoting => {
-            "leaving voter. WARNING: it can lack acknowledged writes if the current membership change was committed"
+            "leaving voter. WARNING: it may lack acknowledged writes if the current membership change was committed"
         }
     }
 }

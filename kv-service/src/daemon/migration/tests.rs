@@ -1,3 +1,5 @@
+//! Tests the migration of data directories from format 0.
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;

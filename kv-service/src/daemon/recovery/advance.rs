@@ -1,8 +1,9 @@
-//! Completes a recovery at the next start of the node.
+//! Completes a quorum-loss recovery at the node's next startup.
 //!
-//! Clients have seen revisions, fencing tokens and lease ids that the survivor has missed. So the node applies its
-//! whole log, advances the store as a restore does, and saves the result as a snapshot. The command cannot do
-//! this itself, because it also recovers directories of other state machines.
+//! Clients may have seen revisions, fencing tokens and lease ids that never reached this node, and these must not be
+//! issued again. The node therefore applies its whole log, advances its counters as a restore does, and saves the
+//! result as a snapshot. `kvd recover` cannot do this itself, because it also recovers directories of other state
+//! machines.
 //!
 //! Invariant (advance before serving): the file `recovered-…` is durable before the recovery, and is removed
 //! only after the snapshot is durable. After a crash in between, the store advances again, which is harmless.
@@ -54,11 +55,12 @@ fn advance<F: Fs>(
     let (applied, last) = (store.stats().applied_index, opened.recovered.last.index);
     if applied < last {
         return Err(
-            format!("the entries after {applied} are damaged (expected entries through {last})").into()
+            format!("the entries after {applied} are corrupt (expected entries through {last})").into()
         );
     }
     let recovered = opened.configuration().ok_or("the node has no configuration")?;
-    // A lost member may have held the cluster version. The survivor reports again, so that it can take over a trial.
+    // A lost member may have held the cluster version back for a trial upgrade. Resetting the survivor's supported
+    // version makes it report that version again, so that it can continue the trial.
     let version = recovered.cluster_version();
     let members = recovered.members().iter().map(|own| Member { newest_version: version, ..own.clone() });
     let configuration = Configuration::new(version, members.collect())?;
@@ -72,10 +74,7 @@ fn advance<F: Fs>(
     let last = EntryId::new(opened.recovered.hard_state.current_term, stats.applied_index);
     let meta =
         SnapshotMeta { last, configuration_index: last.index, configuration: Some(configuration.into()) };
-    tracing::info!(
-        revision = stats.revision,
-        "the recovered cluster continues after all revisions of the lost one"
-    );
+    tracing::info!(revision = stats.revision, "advanced the revision past those of the lost cluster");
     opened.save(meta, store.freeze());
     Ok(())
 }
@@ -89,7 +88,7 @@ fn replay<F: Fs>(directory: &DataDirectory<F>, snapshot: EntryId) -> Result<Stor
     if let Some((_, mut state)) = intact.find(|(info, _)| info.meta.last == snapshot) {
         store.restore(&mut state)?;
     }
-    // The store refuses an entry that does not follow its state, so a damaged entry cannot be skipped.
+    // The store refuses an entry that does not follow its state, so a corrupt entry cannot be skipped.
     for block in raft_log::inspect(&path.join(LOG), fs.clone())?.entries().flatten().flatten() {
         let next = store.stats().applied_index.next();
         if block.last_index() >= next {

@@ -27,24 +27,24 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
 ) -> Result<(), StartError> {
     if plan.ignores_others_are_lost {
         tracing::warn!(
-            "ignoring --others-are-lost, which acts only at its first start, and with --force-new-cluster: remove the flag. \
-             To use it again, start once without both flags, and then with both"
+            "ignoring --others-are-lost, which takes effect only once and only with --force-new-cluster: remove the \
+             flag. To use it again, start once with neither flag, and then with both"
         );
     }
     match plan.force {
         Force::NotRequested => {}
         Force::IgnoreRepeated => {
             tracing::warn!(
-                "ignoring --force-new-cluster, because the last start had it too: remove the flag"
+                "ignoring --force-new-cluster, because it was also set at the previous startup: remove the flag"
             );
         }
         Force::IgnoreWithoutCluster => tracing::warn!(
             "ignoring --force-new-cluster, because this node has no cluster yet. To run alone, list only this node in \
-             --initial-cluster, also in a restore"
+             --initial-cluster (when restoring, too)"
         ),
         Force::Refuse => {
             let reason = format!(
-                "nothing was changed: an earlier start has found that the cluster still works, or may work. \
+                "nothing was changed: an earlier startup refused the recovery because the cluster may still work. \
                  {LASTING_REFUSAL}. (If a majority is permanently lost, add --others-are-lost)"
             );
             return Err(StartError::NotForced { reason });
@@ -84,8 +84,8 @@ async fn recover<F: Fs>(
     let dropped: Vec<_> = dropped.iter().map(|member| member.name.as_str()).collect();
     tracing::warn!(
         %new_cluster, %last, ?dropped,
-        "this node is now the only voter of a new cluster. Writes that only the dropped members have are lost. Remove \
-         --force-new-cluster, and add the other nodes with empty data directories"
+        "this node is now the only voter of a new cluster. Writes that reached only the dropped members are lost. \
+         Remove --force-new-cluster, and add the other nodes with empty data directories"
     );
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Checks the status of the other members before a recovery, to find out whether the cluster still
-//! works.
+//! Queries the other members before a quorum-loss recovery. Recovering while the cluster still works would cause split
+//! brain, so the recovery is refused in that case, and also if another survivor has a newer log.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::service::{StatusMessage, ask_status};
 /// The timeout for each member's response. A distant member needs up to four round trips, and must not count as lost.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why the answer of another member prevents the recovery.
+/// Why another member's state prevents the recovery.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Alive {
@@ -46,11 +46,11 @@ pub enum Alive {
         /// The member that answered.
         by: String,
     },
-    /// A program answers at the address of a member, but does not send its status.
+    /// Something is listening at a member's address, but does not return a status.
     #[error(
-        "a program answers at {address}, but does not send its status ({problem}). If the nodes use TLS, add the options \
-         for it. If they require users, check the cluster with kvctl status. (If a majority of the members is permanently \
-         lost, add --others-are-lost)"
+        "a process is listening at {address}, but did not send its status ({problem}). If the nodes use TLS, add the \
+         TLS flags. If they require authentication, check the cluster with kvctl status. (If a majority of the members \
+         is permanently lost, add --others-are-lost)"
     )]
     Unclear {
         /// The address of the member.
@@ -60,8 +60,8 @@ pub enum Alive {
     },
     /// Another node was already recovered.
     #[error(
-        "{by} answers and was already recovered, as cluster {cluster_id}: move this directory aside, because it can have \
-         writes that the other one lacks, and add this node to that cluster with an empty one"
+        "{by} answers and was already recovered, as cluster {cluster_id}: move this directory aside, because it may \
+         hold writes that the recovered node lacks, and add this node to that cluster with an empty data directory"
     )]
     WentOn {
         /// The member that answered.
@@ -71,8 +71,9 @@ pub enum Alive {
     },
     /// This node has learned earlier that another node was recovered.
     #[error(
-        "{} records that another member was already recovered: move this directory aside, because it can have writes that \
-         the other one lacks, and add this node to that member's cluster with an empty one. (If that cluster is permanently lost, add --others-are-lost)",
+        "{} records that another member was already recovered: move this directory aside, because it may hold writes \
+         that the recovered member lacks, and add this node to that member's cluster with an empty data directory. (If \
+         that cluster is permanently lost, add --others-are-lost)",
         file.display()
     )]
     Superseded {
@@ -81,8 +82,8 @@ pub enum Alive {
     },
     /// A majority of the voters can elect a leader.
     #[error(
-        "a majority of the voters can vote ({}): start this node as before, and check that the members reach each \
-         other. (If the others are permanently lost nevertheless, add --others-are-lost)",
+        "a majority of the voters can vote ({}): start this node as before, and check that the members can reach each \
+         other. (If the others really are permanently lost, add --others-are-lost)",
         voters.join(", ")
     )]
     #[non_exhaustive]
@@ -92,8 +93,8 @@ pub enum Alive {
     },
     /// Another voter would lose fewer writes as the survivor.
     #[error(
-        "{by} answers and has a newer log, which ends at entry {last_index}: stop that node and recover it instead. (To \
-         give up its writes, add --others-are-lost)"
+        "{by} answers and has a newer log, which ends at entry {last_index}: stop that node and recover it instead. \
+         (To discard its newer writes, add --others-are-lost)"
     )]
     #[non_exhaustive]
     NewerLog {
@@ -156,7 +157,7 @@ fn newer_log(other: &StatusMessage, report: &Report) -> Option<Alive> {
             fitness.is_usable
                 && (fitness.last_term, log.last_index) > (report.last.term.0, report.last.index.0)
         }
-        // An older program does not tell the term of its last entry.
+        // Older releases do not report the term of their last entry.
         None => other.can_vote() && log.commit_index > report.last.index.0,
     };
     (is_voter && is_newer)
@@ -167,8 +168,8 @@ fn label(status: &NodeStatus) -> String {
     format!("node {} ({}) at {}", status.name, status.node_id, status.client_address)
 }
 
-/// Returns `None` if no program answers. The peer port needs no login, but an old program has no status there, and
-/// the settings of the command may have only the certificates for the client port.
+/// Returns `None` if nothing responds. Tries the peer port first, which needs no user. Falls back to the client port,
+/// because older releases serve the status only there, and the command may have only client certificates.
 async fn ask_node(
     connector: Arc<dyn Connector>,
     peer: String,
@@ -178,9 +179,9 @@ async fn ask_node(
     let problem = match Dialer::new(&*connector, &local, TIMEOUT).open_stream(&peer).await {
         Ok(Some(stream)) => match ask_status(stream).await {
             Some(status) => return Ok(Some(status)),
-            None => Some("it has no status".to_owned()),
+            None => Some("the status request failed".to_owned()),
         },
-        Ok(None) => Some("its program is too old".to_owned()),
+        Ok(None) => Some("its kvd release is too old".to_owned()),
         Err(error) if is_unanswered(&error) || is_idle_proxy(&*connector, &peer).await => None,
         Err(error) => Some(error.to_string()),
     };
@@ -205,7 +206,7 @@ async fn ask(connector: Arc<dyn Connector>, address: String) -> Result<NodeStatu
     client.with_deadline(TIMEOUT).status(&address).await
 }
 
-/// Whether no program answers at the address of a node.
+/// Whether nothing responds at a node's address.
 fn is_silence(problem: &Problem) -> bool {
     match problem {
         Problem::Unreachable(error) => !has_answered(error),

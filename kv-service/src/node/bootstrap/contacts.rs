@@ -1,4 +1,5 @@
-//! Collects the answers of other nodes, for the [`decision`](super::decision).
+//! Repeatedly greets (handshakes with) the other nodes during bootstrap, and collects their latest responses as input
+//! for the [`decision`](super::decision).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::introduction::Introduction;
 
-/// The time limit for connecting to a node, and again for each of its answers.
+/// The timeout for connecting to a node, and for each response.
 pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before the next greeting to a node.
 pub(super) const GREETING_PAUSE: Duration = Duration::from_millis(250);
@@ -44,7 +45,7 @@ pub(crate) enum Reservation {
     },
     /// The cluster has another reason to refuse the node.
     Denied(String),
-    /// No leader has decided. `is_reserved` is the opinion of the node that answers.
+    /// No leader has decided. `is_reserved` reflects the responding node's own member list.
     Open {
         is_reserved: bool,
     },
@@ -54,7 +55,7 @@ pub(crate) enum Reservation {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Answers {
     pub(crate) contacts: BTreeMap<String, Contact>,
-    /// An answer counts until a node at its address gives another one.
+    /// Each entry stays until the next response from that address.
     pub(crate) reservations: BTreeMap<String, Reservation>,
 }
 
@@ -147,7 +148,7 @@ async fn keep_greeting<F: Future<Output = Option<Reservation>>>(
                 drop(tell(Contact::Met { introduction, objection }, reservation).await);
                 if !has_cluster {
                     let ended = greeting.ended().await;
-                    tracing::debug!(%address, %ended, "the greeting connection ended; connecting again");
+                    tracing::debug!(%address, %ended, "peer discovery connection closed; reconnecting");
                     drop(tell(Contact::Dialing, None).await);
                 }
             }

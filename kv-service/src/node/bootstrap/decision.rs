@@ -1,17 +1,20 @@
-//! Decides what a node does at its start, for `kvd run`, `kvd etcd` and `Replica`. The decision is a pure function
-//! of the data directory, the flags and the answers of other nodes. The table in docs/members.md comes from it.
+//! Decides whether a starting node creates a cluster, joins one, resumes, waits or refuses to run. The decision is a
+//! pure function of the data directory, the flags and the other nodes' responses, shared by `kvd run`, `kvd etcd` and
+//! `Replica`. The table in docs/members.md is generated from it. A node's *list* is its `--join` or
+//! `--initial-cluster`.
 //!
 //! Invariant (one-founder): of all nodes with the same list, only one writes a first configuration. That node is the
 //! founder: the node whose listed address is the first in sorted order. The founder waits until all listed nodes are
 //! connected, have the same list, and belong to no cluster. So nodes with different lists cannot create two clusters
 //! that have a node in common. A node that only joins removes itself from its list.
 //!
-//! Invariant (strict evidence): a member takes its cluster for ended only if another member, at its configured
-//! address and with its own id, has left this cluster by a recovery. Pods reuse addresses, and operators rehearse
-//! recoveries on copies, so no other answer and no caller is evidence. See ADR 0031.
+//! Invariant (strict evidence): a member considers its cluster superseded only if another member, reached at its
+//! configured address and under its own id, reports that it was recovered from this cluster. Pods reuse addresses, and
+//! operators rehearse recoveries on copies, so other responses and incoming connections do not count. See ADR 0031.
 //!
-//! Invariant (a quorum outlives a learner): a learner is no part of the quorum, so its recovery does not show that the
-//! voters are lost. It ends only a member that finds no sign of a working cluster, and has never found one beside it.
+//! Invariant (a quorum outlives a learner): a learner is not part of the quorum, so its recovery does not prove that
+//! the voters are lost. It stops a member only if that member has seen no sign of a working cluster since learning of
+//! the recovery.
 
 #[cfg(test)]
 mod table;
@@ -30,7 +33,8 @@ use super::introduction::Introduction;
 use super::reason::{Objection, Reason, Survivor};
 use super::rules::{Renaming, ReservedId, Rules};
 
-/// How long a node that lists only itself waits for callers. Members dial a lost peer once a second, plus the lookup.
+/// How long a node that lists only itself waits to be dialled by an existing cluster. Members redial a lost peer once a
+/// second, plus the time for DNS.
 pub(crate) const LONE_FOUNDER_WAIT: Duration = Duration::from_millis(1200);
 
 /// How long a member waits for the other nodes. A node that does not answer must not delay the start for long.
@@ -43,9 +47,9 @@ pub(crate) enum Directory<'a> {
     Empty,
     /// No cluster, and the id is final. The consensus module runs, so a cluster can add the node.
     Identified {
-        /// Whether the operator lets the node create its cluster without regard to callers.
+        /// Whether the operator lets the node create its cluster even if an existing cluster dials it.
         creates_at_once: bool,
-        /// A member of a cluster that has expected another node at this address, with that cluster and that node.
+        /// A peer that dialled this address expecting another node: the peer, its cluster, and the expected id.
         caller: Option<(&'a NodeLabel, ClusterId, NodeId)>,
     },
     /// A snapshot of this cluster version that was restored for several members, and no cluster.
@@ -54,7 +58,7 @@ pub(crate) enum Directory<'a> {
     Member {
         members: Option<&'a Configuration>,
         is_superseded: bool,
-        /// The clusters of recovered learners, beside which this one has kept its quorum.
+        /// The clusters that were recovered from a learner while this cluster kept its quorum.
         outlived: &'a [ClusterId],
     },
 }
@@ -163,7 +167,7 @@ fn require_reserved_id(own: &Introduction, answers: &Answers) -> Decision {
 fn await_reservation(answers: &Answers, address: &str) -> Decision {
     let why = match answers.contacts.get(address) {
         Some(Contact::Silent { why }) => why.clone(),
-        Some(Contact::Met { .. }) => "it has no leader, or an older program".to_owned(),
+        Some(Contact::Met { .. }) => "it has no leader, or runs an older release".to_owned(),
         Some(Contact::Dialing) | None => {
             return Decision::Wait(Reason::Asking { address: address.to_owned() });
         }
@@ -249,7 +253,7 @@ fn other_cluster_listed(
     None
 }
 
-/// Whether the cluster needs a newer program, or the directory belongs to another member.
+/// Whether the cluster needs a newer release, or the directory belongs to another member.
 fn unfit(rules: Rules, own: &Introduction, members: &Configuration) -> Option<Objection> {
     if members.cluster_version() > crate::CLUSTER_VERSION {
         return Some(Objection::TooOld { found: crate::CLUSTER_VERSION, needed: members.cluster_version() });

@@ -1,7 +1,8 @@
-//! What a node says about itself in a greeting.
+//! Parses what a node says about itself in a greeting, the handshake with which nodes discover each other.
 //!
-//! The list of addresses in a greeting also carries [`Statement`]s, as texts that start with `with `. Nodes create a
-//! cluster only if their lists are equal, so even a program that does not know a statement respects it.
+//! The list of addresses in a greeting also carries [`Statement`]s, such as the cluster token, as strings that start
+//! with `with `. Nodes create a cluster only if their lists are equal, so even a release that does not know a statement
+//! respects it.
 
 use std::fmt;
 
@@ -19,7 +20,7 @@ pub(crate) enum Statement {
     Snapshot(String),
     /// The node is the survivor of a recovery of this cluster.
     Ancestor(ClusterId),
-    /// The statement of a later program.
+    /// An unknown statement from a newer release.
     Other(String),
 }
 
@@ -107,8 +108,9 @@ impl Introduction {
         self.lists_itself() && self.others().next().is_none()
     }
 
-    /// Whether the cluster of `peer` can have reserved an id for this node. A node that may create a cluster means
-    /// one with its own token. A node that only joins has no token, because `etcdctl member add` prints none.
+    /// Whether the cluster of `peer` may have reserved an id for this node. A node that may create a cluster considers
+    /// only clusters with the same token. A node that only joins has no token, because `etcdctl member add` prints
+    /// none.
     pub(crate) fn may_claim_at(&self, peer: &Self) -> bool {
         peer.cluster_id.is_some() && (!self.lists_itself() || self.token() == peer.token())
     }

@@ -1,4 +1,5 @@
-//! Checks that the cluster of a member has not ended, at its start.
+//! Checks at startup that an existing member may still run: the data directory is the right one, the binary is new
+//! enough, and the cluster was not recovered without this node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use crate::node::StartError;
 use crate::node::data_dir::DataDirectory;
 use crate::node::remedies::RemedyTexts;
 
-/// The time limit of [`look_ahead`]. [`resume`] repeats its checks.
+/// The timeout for [`look_ahead`]. [`resume`] repeats its checks.
 const LOOK_AHEAD: Duration = Duration::from_millis(500);
 
 /// Makes the checks of [`resume`] that need no list of members. Opening the log writes to it, and a mistyped directory

@@ -1,4 +1,4 @@
-//! The reasons why a node waits or refuses to start, with remedies in the remedies that its operator uses.
+//! The reasons why a node waits or refuses to start during bootstrap, and the message for each.
 
 use std::path::Path;
 
@@ -33,7 +33,7 @@ pub(crate) enum Reason {
         address: String,
         why: String,
     },
-    /// The node lists only itself, and waits for callers that expect another node at its address.
+    /// The node lists only itself, and waits to see whether an existing cluster expects a member at its address.
     Listening,
     Called {
         caller: NodeLabel,
@@ -96,7 +96,7 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    /// Whether the wait can end without an action of the operator.
+    /// Whether the wait can end without operator action.
     pub(super) const fn is_usual(&self) -> bool {
         matches!(self, Self::Expected { .. } | Self::Asking { .. } | Self::Listening | Self::Founder { .. })
     }
@@ -128,7 +128,7 @@ impl Reason {
                 remedies.only_joins, remedies.add
             ),
             Self::OtherList { peer, address, found, expected } => format!(
-                "{peer} at {address} has another {}: {} (this node: {}): {correct}",
+                "{peer} at {address} has a different {}: {} (this node: {}): {correct}",
                 remedies.list_noun,
                 found.join(", "),
                 expected.join(", ")
@@ -138,8 +138,8 @@ impl Reason {
                 remedies.address
             ),
             Self::OtherStatements { peer, address, found, expected } => format!(
-                "{peer} at {address} starts {}, but this node starts {}: use the same cluster token on every node, and \
-                 restore the same file with the same options on all of them or on none",
+                "{peer} at {address} was started {}, but this node was started {}: use the same cluster token on every \
+                 node, and restore the same file with the same options on all of them or on none",
                 listed(found),
                 listed(expected)
             ),
@@ -149,9 +149,9 @@ impl Reason {
             Self::Members { source } => {
                 format!("the listed nodes cannot form a cluster: {source}; correct their {}", remedies.name)
             }
-            Self::Founder { founder } => format!(
-                "the node at {founder} creates the cluster, because its address is the first in sorted order"
-            ),
+            Self::Founder { founder } => {
+                format!("the node at {founder} creates the cluster, because its address sorts first")
+            }
             other => other.explain_existing_cluster(remedies),
         }
     }
@@ -159,22 +159,22 @@ impl Reason {
     fn explain_existing_cluster(&self, remedies: &RemedyTexts) -> String {
         match self {
             Self::Called { caller, cluster_id, expected } => format!(
-                "{caller} of cluster {cluster_id} expects its member {expected} at the address of this node, so this \
-                 node creates no cluster of its own. If it has lost its data directory, {PUT_BACK} list the other members \
-                 in {}, and {}. If that cluster has ended, restart this node. To create an empty cluster \
-                 nevertheless, {}",
+                "{caller} of cluster {cluster_id} expects its member {expected} at this node's address, so this node \
+                 will not create a cluster. If this node lost its data directory, {PUT_BACK} list the other members in \
+                 {}, and {}. If that cluster no longer exists, restart this node. To create an empty cluster anyway, \
+                 {}",
                 remedies.list, remedies.replace, remedies.create_at_once
             ),
             Self::NoReservation { address, why } => format!(
                 "the node listed as {address} cannot tell this node its reserved id ({why}): start a majority of its \
-                 cluster, or correct {}. If a majority has lost its data, keep the directory of that node, stop this one, and \
-                 see kvd recover --help",
+                 cluster, or correct {}. If a majority has lost its data, keep that node's data directory, stop this \
+                 node, and see kvd recover --help",
                 remedies.list
             ),
             Self::Stranger { peer, address, cluster_id, objection } => format!(
-                "{peer} at {address} belongs to cluster {cluster_id}, but this node is not a member of it. It serves no \
-                 requests until it is added. If it is new, {}. If it is a member that has lost its data directory, \
-                 {PUT_BACK} {}. The reason from that node: {objection}",
+                "{peer} at {address} belongs to cluster {cluster_id}, but this node is not a member of it and serves \
+                 no requests until it is added. If this node is new, {}. If it is a member that has lost its data \
+                 directory, {PUT_BACK} {}. The peer reported: {objection}",
                 remedies.add_new, remedies.replace
             ),
             Self::Expected { peer, address, cluster_id } => format!(
@@ -187,10 +187,11 @@ impl Reason {
                 remedies.add_new
             ),
             Self::NotRestored { address } => format!(
-                "the node at {address} belongs to a cluster that does not list this restored node. If that lasts, stop \
-                 and restore all members, or empty this node's data directory and add it as a new member"
+                "the node at {address} belongs to a cluster that does not list this restored node. If this persists, \
+                 stop and restore all members, or empty this node's data directory and add it as a new member"
             ),
-            _ => "this node lists only itself, and checks whether a cluster expects a member at its address"
+            _ => "this node lists only itself, and is checking whether an existing cluster expects a member at its \
+                  address"
                 .to_owned(),
         }
     }
@@ -241,7 +242,7 @@ pub(crate) enum Objection {
         address: String,
         expected: ClusterId,
     },
-    /// The cluster `own` was recovered without this node. Without a survivor, the directory says so.
+    /// The cluster `own` was recovered without this node. `by` is `None` if the evidence is a marker file.
     Superseded {
         own: ClusterId,
         by: Option<Survivor>,
@@ -274,8 +275,8 @@ impl Objection {
             ),
             Self::RestoredAgain { address, cluster_id, id } => format!(
                 "the node at {address} runs cluster {cluster_id}, whose member {id} has this node's name, and has \
-                 already been bootstrapped. A restored directory lacks that member's votes and writes. To go back to the \
-                 snapshot, stop and restore all members. To replace only this member: {}",
+                 already been bootstrapped. A restored directory lacks that member's votes and writes. To roll back to \
+                 the snapshot, stop and restore all members. To replace only this member: {}",
                 remedies.replace
             ),
             Self::Denied(denial) => format!("{denial}; correct that, and start this node again"),
@@ -298,10 +299,10 @@ pub(super) fn superseded(
         },
     );
     format!(
-        "this node's cluster has ended: {recovered}, so cluster {own} must not serve. The directory keeps its data, which \
-         can include acknowledged writes that the new cluster lacks. To keep them and continue the old cluster, stop the \
-         recovered node, remove the file {} on each old member, and start these. To join the new cluster instead, keep \
-         a copy of the directory, and {}",
+        "this node's cluster has ended: {recovered}, so cluster {own} must not serve requests. The data directory was \
+         kept, and may hold acknowledged writes that the new cluster lacks. To keep them and continue the old cluster, \
+         stop the recovered node, remove the file {} on each old member, and start those members. To join the new \
+         cluster instead, keep a copy of the directory, and {}",
         dir.join(superseded_file(own)).display(),
         remedies.rejoin
     )
@@ -313,10 +314,10 @@ pub(super) fn outlived(
     Survivor { peer, address, cluster_id, .. }: &Survivor,
 ) -> String {
     format!(
-        "the learner {peer} at {address} was recovered as cluster {cluster_id}. This cluster has a quorum and continues, \
-         so two clusters serve. If that node has replaced this cluster, it has the newer writes: stop the members of this \
-         one. If it was a drill, stop that node, keep a copy of its directory, and remove its member. Then start it with an \
-         empty directory, and {}",
+        "the learner {peer} at {address} was recovered as cluster {cluster_id}. This cluster has a quorum and \
+         continues, so two clusters are serving clients (split brain). If the recovered node replaced this cluster, it \
+         has the newer writes: stop this cluster's members. If the recovery was a drill, stop that node, keep a copy \
+         of its data directory, and remove it from this cluster. Then start it with an empty directory, and {}",
         remedies.add_new
     )
 }

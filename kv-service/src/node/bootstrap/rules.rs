@@ -1,10 +1,10 @@
-//! The rules of the start in which `kvd run`, `kvd etcd` and `Replica` differ.
+//! The bootstrap rules that differ between `kvd run`, `kvd etcd` and `Replica`.
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rules {
     pub(super) reserved_id: ReservedId,
     pub(super) renaming: Renaming,
-    /// Whether the list of a member names the cluster that its operator means.
+    /// Whether a member refuses to start if most nodes in its `--join` list belong to another cluster.
     pub(crate) list_names_cluster: bool,
 }
 
@@ -17,7 +17,7 @@ pub(super) enum ReservedId {
     Required,
 }
 
-/// Whether a member may start under another name than its cluster has recorded.
+/// Whether a member may start under a name that differs from its recorded one.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Renaming {
     Refused,

@@ -1,4 +1,6 @@
-//! Looks for members that were recovered as a new cluster, for as long as a node runs.
+//! Guards a running node against split brain after a recovery. The node polls its disconnected peers for a *survivor*,
+//! a member that was recovered as a new cluster. If the survivor was a voter, this node must stop. If it was a learner,
+//! this node stops only if the old cluster has lost its quorum, and otherwise reports the problem.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,10 +49,10 @@ impl Ended {
     }
 }
 
-/// Without the file, old members would form their cluster again whenever the survivor is away.
+/// Without the file, old members would form their cluster again whenever the survivor is unreachable.
 pub(super) fn remember(directory: &DataDirectory<impl Fs>, cluster_id: ClusterId) {
     if let Err(error) = directory.add_superseded(cluster_id) {
-        tracing::error!(%error, "cannot record that the cluster has ended: do not start this node again");
+        tracing::error!(%error, "cannot record that the cluster was recovered without this node: do not start this node again");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Calls other nodes. Each stream has a task, which opens it and matches the answers with the requests.
+//! The client side of peer RPC. Each stream has a task that opens it and matches responses to requests.
 //!
 //! Invariant (sent is known): either the task claims a request and sends it, or the caller claims it and the
 //! request is never sent. So a caller that stops waiting knows whether its request can have an effect.
@@ -32,7 +32,7 @@ const CHECKS_PER_IDLE_PING: u32 = 4;
 /// A stream without calls ends after this many checks.
 const MAX_IDLE: u32 = 1200;
 
-/// The time until the next attempt to open a stream to a node whose program was too old.
+/// The time until the next attempt to open a stream to a node whose release was too old.
 const OLD_PEER_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The time until the next attempt to open a stream to a node that stops. Its port is open until its process ends, and a
@@ -46,7 +46,7 @@ pub(crate) enum CallError {
     NotSent,
     /// The request may have arrived.
     Lost,
-    /// The request was not sent, because the program of the other node is too old for calls.
+    /// The request was not sent, because the other node's release is too old for calls.
     OldPeer,
 }
 
@@ -196,7 +196,7 @@ async fn run(
             }
         }
         Ok(None) => refuse(&mut requests, CallError::OldPeer, OLD_PEER_BACKOFF).await,
-        Err(error) => tracing::debug!(%to, %error, "cannot open a stream for calls to a peer"),
+        Err(error) => tracing::debug!(%to, %error, "cannot open a peer request stream"),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Forwards requests to the leader, for any state machine.
 //!
-//! The forwarder waits for a leader, and repeats a request for as long as it certainly had no effect. The leader's
-//! answer names the entry that it has committed. The forwarder passes this news to its own node at once.
-//! Otherwise the node would apply the entry only after the leader's delayed announcement.
+//! The forwarder waits for a leader, and retries a request as long as it is known to have had no effect. The leader's
+//! response names the committed entry, and the forwarder tells the local node immediately. Otherwise, the node could
+//! apply the entry only after the leader's delayed commit notification.
 
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ pub(crate) enum Forwarded {
     Done(Message, Option<EntryId>),
     /// This node has become the leader, so the caller must execute the request itself.
     Leads,
-    /// The program of the leader is too old for calls. The request was not sent.
+    /// The leader's release is too old for forwarding. The request was not sent.
     OldLeader,
     /// The request had no effect before the deadline, or before the node stopped.
     NotApplied,

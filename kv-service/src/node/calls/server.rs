@@ -1,4 +1,4 @@
-//! Serves the calls of other nodes.
+//! The server side of peer RPC: reads requests from other nodes, passes them to a [`Handler`], and sends the responses.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -26,7 +26,7 @@ const MAX_STREAMS_PER_CALLER: usize = 4;
 /// The node sends [`PROGRESS`] when bytes have been arriving for this long without any frame in return.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The longest time for which a node that stops waits for the answers to running requests.
+/// How long shutdown waits for running requests.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The node that sends a request.
@@ -191,7 +191,7 @@ async fn serve_stream(
     wire.finish().await
 }
 
-/// Keeps the caller from taking backpressure for a dead connection.
+/// Keeps the caller from mistaking backpressure for a dead connection.
 async fn report_busy(wire: &mut Wire) -> io::Result<Infallible> {
     loop {
         sleep(PROGRESS_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! Sends and receives the frames of calls on one stream, in both directions at once.
+//! Frames and checksums peer RPC messages on one full-duplex stream.
 
 use std::error::Error;
 use std::io;
@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
 use super::Message;
 
-/// A request has room for the longest entry, and an answer for the longest results.
+/// A request must fit the largest entry, and a response the largest results.
 pub(super) const REQUEST_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 64 << 20 };
 pub(super) const ANSWER_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 512 << 20 };
 

@@ -9,8 +9,8 @@ use raft_snapshot::FileError;
 
 use crate::node::remedies::{PUT_BACK, RemedyTexts};
 
-/// The reason why a data directory cannot be used. The program may have created the directory and its
-/// lock file, but has changed nothing else.
+/// The reason why a data directory cannot be used. The directory and its lock file may have been created, but nothing
+/// else was changed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FolderError {
@@ -32,19 +32,19 @@ pub enum FolderError {
         /// The path of the data directory.
         path: PathBuf,
     },
-    /// A newer program has written to the directory.
+    /// A newer release has written to the directory.
     #[error(
-        "data directory {}: has format {found}, but this program reads only formats up to {newest}; nothing was changed: \
-         upgrade this program",
+        "data directory {}: has format {found}, but this binary reads only formats up to {newest}; nothing was \
+         changed: upgrade this binary",
         path.display()
     )]
     #[non_exhaustive]
     Newer {
         /// The path of the data directory.
         path: PathBuf,
-        /// The format that the directory states.
+        /// The format recorded in the directory.
         found: u32,
-        /// The newest format that this program reads.
+        /// The newest format that this binary reads.
         newest: u32,
     },
     /// The snapshots cannot be opened.
@@ -55,17 +55,17 @@ pub enum FolderError {
     Log {
         /// The reason why the log cannot be opened.
         source: Box<raft_log::OpenError>,
-        /// The damaged snapshots, which cannot replace the missing part of the log.
+        /// The corrupt snapshots, which cannot replace the missing part of the log.
         damaged: Vec<FileError>,
     },
     /// The log starts after the end of the newest valid snapshot, and no other node is known to have the
     /// entries in between.
     #[error(
-        "data directory {}: the log starts after entry {base}, but the newest intact snapshot ends at entry {whole}, so a \
-         snapshot is damaged or missing{}. Nothing was changed. If other members can elect a leader, start this node \
-         with their peer addresses in --join, and the leader sends a new snapshot. Otherwise, put back the snapshot file, \
-         run kvd recover on another member, or see kvd snapshot restore --help. Put back only that file, never an older \
-         copy of the directory: it lacks votes and acknowledged writes",
+        "data directory {}: the log starts after entry {base}, but the newest intact snapshot ends at entry {whole}, \
+         so a snapshot is corrupt or missing{}. Nothing was changed. If other members can elect a leader, start this \
+         node with their peer addresses in --join, and the leader sends a new snapshot. Otherwise, put back the \
+         snapshot file, run kvd recover on another member, or see kvd snapshot restore --help. Put back only that \
+         file, never an older copy of the directory, which lacks votes and acknowledged writes",
         path.display(), CorruptSnapshots(.damaged)
     )]
     SnapshotLost {
@@ -75,7 +75,7 @@ pub enum FolderError {
         base: EntryId,
         /// The last entry of the newest valid snapshot, or zero if there is none.
         whole: EntryId,
-        /// The damaged snapshots.
+        /// The corrupt snapshots.
         damaged: Vec<FileError>,
     },
     /// There are snapshots, but no log.
@@ -85,7 +85,7 @@ pub enum FolderError {
         path: PathBuf,
         /// The last entry of the newest valid snapshot.
         whole: Option<EntryId>,
-        /// The damaged snapshots.
+        /// The corrupt snapshots.
         damaged: Vec<FileError>,
     },
     /// The operating system cannot provide random numbers.
@@ -111,7 +111,7 @@ impl FolderError {
         }
     }
 
-    /// The message with the remedy in these remedies. `Display` uses those of `kvd run`.
+    /// Returns the message with the given remedies. `Display` uses those of `kvd run`.
     #[cfg(feature = "server")]
     pub(crate) fn explain(&self, remedies: &RemedyTexts) -> String {
         match self {
@@ -172,11 +172,11 @@ pub(crate) const fn is_loss(error: &raft_log::OpenError) -> bool {
     )
 }
 
-/// The part of an error message that lists the damaged snapshots.
+/// The part of an error message that lists the corrupt snapshots.
 struct CorruptSnapshots<'a>(&'a [FileError]);
 
 impl fmt::Display for CorruptSnapshots<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|damaged| write!(f, "; ignored a damaged snapshot: {damaged}"))
+        self.0.iter().try_for_each(|damaged| write!(f, "; ignored a corrupt snapshot: {damaged}"))
     }
 }

@@ -1,8 +1,8 @@
-//! The format of a data directory.
+//! Records and checks the on-disk format version of a data directory.
 //!
-//! The directory has an empty file `format-N` for each format in which a program has written to it. An
-//! empty file appears atomically, and needs no free block on a full disk. The highest number states
-//! which programs can open the directory. A directory without such a file has format 0 or 1.
+//! The directory has an empty file `format-N` for each format in which a release has written to it. An empty file
+//! appears atomically, and needs no free block on a full disk. The highest number determines which releases can open
+//! the directory. A directory without such a file has format 0 or 1.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -13,19 +13,19 @@ use tokio::sync::watch::Receiver;
 
 use super::{DataDirectory, FolderError, SmallFile, failed};
 
-/// The format that this program writes. The program reads all formats up to this one.
+/// The format that this release writes. It reads all formats up to this one.
 pub(crate) const FORMAT: u32 = 3;
 
-/// The format that a node of the store states when it starts. It writes nothing newer until the cluster version
-/// rises, so the operator can still return to the previous program.
+/// The format that `kvd` records at startup. It writes nothing newer until the cluster version rises, so the operator
+/// can still roll back to the previous release.
 pub(crate) const FORMAT_AT_START: u32 = 2;
 
 const PREFIX: &str = SmallFile::Format.name();
 
-/// Returns the formats that the directory at `path` states. Requires no lock and changes nothing.
+/// Returns the formats recorded in the directory at `path`. Requires no lock and changes nothing.
 ///
 /// # Errors
-/// [`FolderError::Newer`] if this program cannot read one of the formats.
+/// [`FolderError::Newer`] if this release cannot read one of the formats.
 pub(crate) fn stated_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, FolderError> {
     let names = match fs.read_dir(path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Vec::new(),
@@ -42,8 +42,8 @@ pub(crate) fn stated_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, Fold
     }
 }
 
-/// States [`FORMAT`] when the cluster has reached the version with that number. If the node stops before that, the
-/// cluster version in the log still keeps older programs from starting.
+/// Records [`FORMAT`] when the cluster has reached the version with that number. If the node stops before that, the
+/// cluster version in the log still keeps older releases from starting.
 pub(crate) async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observed: Receiver<Observation>) {
     let has_risen = |seen: &Observation| {
         seen.configuration.as_ref().is_some_and(|members| members.cluster_version() >= FORMAT)
@@ -56,7 +56,7 @@ pub(crate) async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observ
         if let Err(error) = fs.create_new(&path).and_then(|_| fs.sync_dir(&dir))
             && error.kind() != ErrorKind::AlreadyExists
         {
-            tracing::warn!(%error, path = %path.display(), "cannot create the file; the next start tries again");
+            tracing::warn!(%error, path = %path.display(), "cannot create the format marker; will retry at the next startup");
         }
     };
     // The task fails only if the runtime stops.
@@ -68,7 +68,7 @@ impl<F: Fs> DataDirectory<F> {
         stated_formats(&self.fs, &self.path)
     }
 
-    /// Durably states that the directory contains data of this format.
+    /// Durably records that the directory contains data of this format.
     pub(crate) fn add_format(&self, format: u32) -> Result<(), FolderError> {
         self.add_empty_file(&format!("{PREFIX}{format}"))
     }

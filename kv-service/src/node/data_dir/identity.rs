@@ -1,8 +1,9 @@
-//! Changes the directory of a node that has no cluster yet: gives it a reserved id, or marks it as restored.
+//! Stores the identity of a node that has no cluster yet: either an id that `member add` reserved for it, or the *seed*
+//! file with which a restored node finds the other restored nodes.
 //!
 //! Invariant (adopted before running): the file `adopted-…` exists only until the log has the reserved id, and
 //! the node runs only after that file is durably removed. So a directory that loses its log later has neither the id
-//! nor the ticket with which the node has claimed it.
+//! nor the ticket (the original random id) that claimed it, and cannot rejoin as the same member.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -26,7 +27,7 @@ impl<F: Fs> DataDirectory<F> {
 
     /// Completes [`adopt`](Self::adopt), also after a crash. Does nothing in other directories.
     pub(crate) fn complete_adoption(&self, options: &LogOptions) -> Result<(), FolderError> {
-        // A killed process may have created or removed the file without a sync.
+        // A killed process may have created or removed the file without an fsync.
         self.sync(&self.path)?;
         let id = |name: &String| NodeId::new(u64::from_str_radix(name.strip_prefix(ADOPTED)?, 16).ok()?);
         let Some(id) = self.list(&self.path)?.iter().find_map(id) else { return Ok(()) };

@@ -1,5 +1,5 @@
-//! What a directory knows about recoveries. Each fact is an empty file, whose name contains the id of a cluster. Such a
-//! file appears atomically, and older programs ignore it.
+//! Marker files that record quorum-loss recoveries. Each marker is an empty file whose name holds its data, such as a
+//! cluster id. Creating one is atomic, and older releases ignore it.
 
 use raft_core::fs::Fs;
 use raft_core::types::ClusterId;
@@ -9,7 +9,7 @@ use super::{DataDirectory, FolderError, SmallFile};
 const ANCESTOR: &str = SmallFile::Ancestor.name();
 const RECOVERED: &str = SmallFile::Recovered.name();
 
-/// What the starts with the flags of a recovery have left behind. A start without the flag removes its marks.
+/// Records that a recovery flag was used. A startup without the flag removes its markers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Mark {
     /// `--force-new-cluster` has acted, or has found nothing to do.
@@ -35,13 +35,13 @@ pub(crate) fn superseded_file(cluster_id: ClusterId) -> String {
     format!("{}{cluster_id}", SmallFile::Superseded.name())
 }
 
-/// The start of the name of the file with the number by which a recovery advances the revision.
+/// The name prefix of the marker that holds a recovery's revision bump.
 fn bump_file(cluster_id: ClusterId) -> String {
     format!("{}{cluster_id}-", SmallFile::Bump.name())
 }
 
 impl<F: Fs> DataDirectory<F> {
-    /// The clusters that this node has left by a recovery.
+    /// The clusters that this node belonged to before its recoveries.
     pub(crate) fn ancestors(&self) -> Result<Vec<ClusterId>, FolderError> {
         self.clusters(ANCESTOR)
     }

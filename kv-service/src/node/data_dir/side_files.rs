@@ -1,10 +1,11 @@
-//! Small files in which the guards of a node keep what they have learned, beside the log and the snapshots.
+//! Reads and atomically replaces *side files*: small checksummed files in the data directory that keep the state of
+//! safety checks, such as clone detection, across restarts.
 //!
 //! ```text
 //! file   version u8 = 1 | value (postcard) | CRC-32 of both, u32
 //! ```
-//! They are not part of the directory's format: older programs ignore them, and a node runs without them. So a file that
-//! cannot be read or written causes only a warning.
+//! They are not part of the directory's format: older releases ignore them, and a node runs without them. So a file
+//! that cannot be read or written causes only a warning.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -92,12 +93,12 @@ impl SideFiles {
         }
     }
 
-    /// Waits for the disk.
+    /// Blocks on disk I/O.
     pub(crate) fn store(&self, file: SmallFile, value: &impl Serialize) {
         self.replace(file, Some(&encode(value)));
     }
 
-    /// Waits for the disk.
+    /// Blocks on disk I/O.
     pub(crate) fn remove(&self, file: SmallFile) {
         self.replace(file, None);
     }
@@ -114,7 +115,7 @@ impl SideFiles {
         if let Err(error) = self.fs.replace(&self.dir, file.name(), bytes) {
             tracing::warn!(
                 %error,
-                "cannot update {}, so a restart finds its earlier contents: check the disk",
+                "cannot update {}, so the file will be out of date after a restart: check the disk",
                 self.path(file).display()
             );
         }

@@ -1,7 +1,8 @@
-//! Lists every file beside the log and the snapshots, and decides which ones outlive them.
+//! Lists the marker and state files in a data directory, and decides which ones survive when the log or the cluster is
+//! replaced.
 //!
-//! Operators move `log` and `snap` aside, and leave the rest. So whatever replaces the log or the cluster id
-//! [clears](DataDirectory::clear_for) the files that describe the earlier one.
+//! Operators often move only `log` and `snap` aside, which leaves stale files behind. Any code that replaces the log or
+//! the cluster id [clears](DataDirectory::clear_for) the files that describe the old log or cluster.
 
 use raft_core::fs::Fs;
 
@@ -10,10 +11,10 @@ use super::{DataDirectory, FolderError};
 /// What happens to a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transition {
-    /// It gets an empty log and a new node id, and later joins or creates a cluster. A supervisor can cause this while
-    /// the old log is only moved aside, so all evidence of faults stays.
+    /// The directory gets an empty log and a new node id, and later joins or creates a cluster. A supervisor can cause
+    /// this while the old log is only moved aside, so all evidence of faults stays.
     NewNode,
-    /// It gets the state of a backup, and new ids.
+    /// The directory gets the state of a backup, and new ids.
     Restore,
     /// Its node keeps its id and its log, and becomes the only member of a new cluster.
     Recovery,
@@ -42,7 +43,7 @@ macro_rules! small_files {
 small_files! {
     /// A format in which a release has written to the directory.
     Format = "format-",
-    /// A cluster that the node has left by a recovery.
+    /// A cluster that the node belonged to before a recovery.
     Ancestor = "ancestor-",
     /// A recovery that the next startup must complete.
     Recovered = "recovered-",
@@ -62,7 +63,7 @@ small_files! {
     Restored = "restored",
     /// The newest users and roles.
     Access = "access",
-    /// Where members have moved, and the addresses of their copies.
+    /// Where members have moved, and the addresses of their clones.
     Addresses = "addresses",
     /// The time since which the backup target lacks writes.
     BackupBehindSince = "backup-behind-since",
@@ -70,9 +71,9 @@ small_files! {
     Digest = "digest",
     /// The entry after which the node's data differs from that of the majority.
     Diverged = "diverged",
-    /// The recoveries of learners beside which the cluster has kept its quorum.
+    /// The clusters that were recovered from a learner while this cluster kept its quorum.
     Outlived = "outlived",
-    /// The runs of this directory, and of members whose copies the node has caught.
+    /// The startup history of this directory, and of members whose clones the node has detected.
     Lineage = "lineage",
     /// The election timeout, if the node grants leases for reads.
     Promise = "promise",

@@ -28,7 +28,7 @@ const fn is_intact(log: &Inspection<StdFs>) -> bool {
     log.damage.is_empty() && log.refusals.is_empty()
 }
 
-/// Prints the segments of the log with their ranges of entries, and all damage.
+/// Prints the segments of the log with their ranges of entries, and any corruption.
 ///
 /// # Errors
 /// The files cannot be read, or the output cannot be written. See [`InspectError`].
@@ -64,7 +64,7 @@ pub fn segments(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool
         writeln!(out, "kvd run refuses this log: {}", printable(&refusal))?;
     }
     if log.refusals.iter().any(|refusal| matches!(refusal, raft_log::OpenError::Damaged(_))) {
-        writeln!(out, "note: kvd run can skip a damaged batch if a snapshot covers its entries")?;
+        writeln!(out, "note: kvd run can skip a corrupt batch if a snapshot covers its entries")?;
     }
     Ok(is_intact(&log))
 }
@@ -111,7 +111,7 @@ fn torn_tail(TornTail { path, offset, after, fault, .. }: &TornTail) -> String {
     format!("{}, offset {offset}: after entry {after}: {fault}", path.display())
 }
 
-/// Prints all entries of the log with their commands, including damaged entries.
+/// Prints all entries of the log with their commands, including corrupt entries.
 ///
 /// # Errors
 /// The files cannot be read, or the output cannot be written. See [`InspectError`].
@@ -150,7 +150,7 @@ enum Contents {
     Command(Envelope, String),
     /// The members of the cluster.
     Configuration(Vec<MemberStatus>),
-    /// Bytes that this program cannot decode. The text is the reason.
+    /// Bytes that this release cannot decode. The text is the reason.
     Unknown(String),
 }
 

@@ -68,8 +68,8 @@ pub fn meta(dir: &Path, output: Format, out: &mut impl Write) -> Result<bool, In
     Ok(is_intact)
 }
 
-/// The metadata file holds two copies (slots) of the term and the vote. Describes both slots if one is
-/// damaged, and otherwise returns an empty list.
+/// The metadata file holds two copies (slots) of the term and the vote. Describes both slots if one is corrupt, and
+/// otherwise returns an empty list.
 fn damaged_slots(metadata: &MetadataContents) -> Vec<String> {
     if metadata.slots.iter().all(Result::is_ok) {
         return Vec::new();

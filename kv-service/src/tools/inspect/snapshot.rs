@@ -17,7 +17,7 @@ use crate::memory::Allowance;
 use crate::node::data_dir::SNAPSHOTS;
 use crate::store::{Keep, Loaded};
 
-/// A snapshot with its restored state, or with the reason why the snapshot is damaged.
+/// A snapshot with its restored state, or with the reason why the snapshot is corrupt.
 struct Restored {
     path: PathBuf,
     contents: Result<(SnapshotInfo, Loaded), String>,
