@@ -36,7 +36,7 @@ pub(crate) const SMALL_FILES: &str =
     "--snapshot-bytes 256KiB --snapshot-every 64 --log-retain 256 --log-segment 1MiB --lease-drift 10";
 const CLIENT_PORT: u16 = 7101;
 const PEER_PORT: u16 = 7201;
-/// The time limit for a node to end after SIGTERM.
+/// How long a node may take to exit after SIGTERM.
 const STOP_LIMIT: Duration = Duration::from_secs(15);
 /// The time limit for the election of a leader, and for all members to reach the same state.
 const SETTLE_LIMIT: Duration = Duration::from_secs(60);
@@ -44,7 +44,7 @@ const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 const STATUS_LIMIT: Duration = Duration::from_millis(500);
 /// The time limit for all leases to expire after the clients have stopped renewing them.
 const LEASE_LIMIT: Duration = Duration::from_secs(20);
-/// The time limit for a call of etcd's API.
+/// The timeout of an etcd API request.
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// The exit code of `kvctl` for a denied request.
 const NOT_PERMITTED: i32 = 7;
@@ -63,9 +63,9 @@ pub(crate) struct Cluster {
     /// Whether each node runs as `kvd etcd`.
     pub(crate) is_etcd: [bool; NODES],
     pub(crate) outputs: Vec<Output>,
-    /// The node that the current fault gives a reason to exit. Any other exit is a violation.
+    /// The node that is allowed to exit under the current fault. Any other exit is a violation.
     pub(crate) may_exit: Option<usize>,
-    /// Whether each node has exited without a reason. Only its first exit is reported, because it can repeat.
+    /// Whether each node exited unexpectedly. Only the first exit is reported, because a node can crash in a loop.
     has_failed: [bool; NODES],
     pub(crate) members: Vec<usize>,
     pub(crate) events: Vec<(Duration, String)>,
@@ -147,7 +147,7 @@ impl Cluster {
             let output =
                 self.spawn_kvctl(User::App, &[self.client_address(node)], &put)?.wait_with_output()?;
             if output.status.code() != Some(NOT_PERMITTED) {
-                self.violation(&format!("{} does not deny a forbidden write: {output:?}", name(node)))?;
+                self.violation(&format!("{} did not deny a forbidden write: {output:?}", name(node)))?;
             }
         }
         Ok(())
@@ -242,7 +242,7 @@ impl Cluster {
     fn record_exit(&mut self, node: usize, status: ExitStatus) {
         let log = self.log(node);
         let last = log.lines().next_back().unwrap_or_default();
-        let what = format!("{} ended by itself, {status}: {last}", name(node));
+        let what = format!("{} exited unexpectedly, {status}: {last}", name(node));
         if self.may_exit != Some(node) && !self.has_failed[node] {
             self.has_failed[node] = true;
             self.violations
@@ -296,7 +296,7 @@ impl Cluster {
         self.await_end(node)
     }
 
-    /// Waits for the end of a node that has got SIGTERM.
+    /// Waits for a node to exit after SIGTERM.
     pub(crate) fn await_end(&mut self, node: usize) -> Result<()> {
         let began = Instant::now();
         while self.processes.nodes[node].is_running() {
@@ -306,7 +306,7 @@ impl Cluster {
                     self.record_exit(node, status);
                 }
             } else if began.elapsed() > STOP_LIMIT {
-                self.violation(&format!("{} did not end within {STOP_LIMIT:?} of SIGTERM", name(node)))?;
+                self.violation(&format!("{} did not exit within {STOP_LIMIT:?} of SIGTERM", name(node)))?;
                 self.kill(&[node]);
             }
             sleep(POLL);
@@ -329,7 +329,7 @@ impl Cluster {
     /// small files stay, as they do when an operator follows the manual. Returns the result of the command.
     pub(crate) fn restore(&mut self, node: usize, source: &str) -> Result<std::process::Output> {
         self.is_new[node] = false;
-        // A client stays with the cluster that it has met first.
+        // A client stays bound to the first cluster that it connected to.
         self.client = self.shared.root_client(0, STATUS_LIMIT);
         // This makes each node list the current members.
         self.move_peers(&[], 0);
@@ -389,7 +389,7 @@ impl Cluster {
         self.runtime.block_on(clients::metric(&self.shared, node, name))
     }
 
-    /// Makes a call of etcd's API at a node.
+    /// Sends an etcd API request to a node.
     pub(crate) fn call<A: Message + Default>(
         &self,
         node: usize,
@@ -440,7 +440,7 @@ impl Cluster {
             match leases {
                 Ok(leases) if leases.is_empty() => return Ok(()),
                 leases if began.elapsed() > LEASE_LIMIT => {
-                    let what = format!("leases without owners still exist after {LEASE_LIMIT:?}: {leases:?}");
+                    let what = format!("abandoned leases still exist after {LEASE_LIMIT:?}: {leases:?}");
                     return self.violation(&what);
                 }
                 _ => self.wait(POLL)?,
@@ -518,13 +518,15 @@ fn plan(kvd: &Path, dir: &Path, network: &str) -> Processes {
     processes
 }
 
-/// Returns the directory with `kvd` and `kvctl`: that of the program in the variable `KVD`, or else the directory in whose
-/// subfolder cargo has built this program.
+/// Returns the directory that contains `kvd` and `kvctl`: the directory of `$KVD` if that is set, and otherwise the
+/// parent of this binary's directory.
 pub(crate) fn programs() -> Result<PathBuf> {
     let own = std::env::current_exe()?;
     let kvd = std::env::var_os("KVD").map(PathBuf::from);
-    let directory =
-        kvd.as_deref().map_or(own.ancestors().nth(2), Path::parent).context("kvd is in no directory")?;
+    let directory = kvd
+        .as_deref()
+        .map_or(own.ancestors().nth(2), Path::parent)
+        .context("the path of kvd has no parent directory")?;
     let is_built = directory.join("kvd").exists() && directory.join("kvctl").exists();
     ensure!(
         is_built,

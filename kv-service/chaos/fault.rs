@@ -49,13 +49,13 @@ static GROUPS: [Group; 6] = [
         ],
     },
     Group {
-        title: "the log's output, each with an election and a restart",
+        title: "log output, each with an election and a restart",
         tools: &[],
         faults: &[
             fault("log-blocked", "A member logs to a full pipe", |all| all.block_logs(false)),
             fault("log-blocked-all", "All members log to full pipes", |all| all.block_logs(true)),
-            fault("log-full", "A member logs to a device without space", |all| all.fill_logs(false)),
-            fault("log-full-all", "All members log to a device without space", |all| all.fill_logs(true)),
+            fault("log-full", "A member logs to a full device", |all| all.fill_logs(false)),
+            fault("log-full-all", "All members log to a full device", |all| all.fill_logs(true)),
         ],
     },
     Group {
@@ -65,7 +65,7 @@ static GROUPS: [Group; 6] = [
             fault("transfer", "Move leadership", Nemesis::transfer),
             fault("late-transfer", "Move leadership to a frozen member", Nemesis::transfer_late),
             fault("members", "Add a member, and remove one", |all| all.change_members(false)),
-            fault("members-kill", "Kill a member during a member change", |all| all.change_members(true)),
+            fault("members-kill", "Kill a member during a membership change", |all| all.change_members(true)),
             fault("move", "Restart a member with another peer address", |all| all.move_members(false)),
             fault("move-all", "Restart all members with other peer addresses", |all| all.move_members(true)),
             fault("replace", "Delete the data of a member, and replace it", Nemesis::lose_data),
@@ -76,11 +76,11 @@ static GROUPS: [Group; 6] = [
         title: "networks",
         tools: &[("ip", "iproute2"), ("nft", "nftables")],
         faults: &[
-            fault("part-leader", "Separate the leader from the other nodes", |all| all.part(Target::Leader)),
-            fault("part-random", "Separate a member from the other nodes", |all| all.part(Target::Any)),
+            fault("part-leader", "Partition the leader from the other nodes", |all| all.part(Target::Leader)),
+            fault("part-random", "Partition a member from the other nodes", |all| all.part(Target::Any)),
             fault("part-oneway", "Cut one direction between a member and the others", Nemesis::part_one_way),
             fault("part-bridge", "Cut the link between two members", Nemesis::cut_one_link),
-            fault("unplug", "Separate a member from all nodes and clients", Nemesis::unplug),
+            fault("unplug", "Partition a member from all nodes and clients", Nemesis::unplug),
             fault("lossy", "Drop some of the packets that a member receives", Nemesis::lose_packets),
             long(fault(
                 "narrow",
@@ -96,9 +96,9 @@ static GROUPS: [Group; 6] = [
         title: "syncs",
         tools: &[("strace", "strace")],
         faults: &[
-            fault("fsync", "Syncs of a member fail", Nemesis::fail_syncs),
-            fault("slow-disk", "Syncs of a member take up to 1.5 s longer", Nemesis::delay_syncs),
-            long(fault("hang", "Syncs of a majority hang for 14 s", Nemesis::hang_syncs)),
+            fault("fsync", "A member's fsyncs fail", Nemesis::fail_syncs),
+            fault("slow-disk", "A member's fsyncs take up to 1.5 s longer", Nemesis::delay_syncs),
+            long(fault("hang", "A majority's fsyncs hang for 14 s", Nemesis::hang_syncs)),
         ],
     },
     Group {
@@ -107,7 +107,7 @@ static GROUPS: [Group; 6] = [
         faults: &[
             fault("full", "Fill the disk of a member", |all| all.fill_disks(false)),
             fault("full-all", "Fill the disks of all members", |all| all.fill_disks(true)),
-            fault("power", "Kill members, which also lose what they have not synced", Nemesis::cut_power),
+            fault("power", "Kill members and discard their unsynced writes", Nemesis::cut_power),
         ],
     },
 ];

@@ -1,8 +1,10 @@
-//! Runs the noisy client against a cluster without faults, where only the noise can cause an election.
+//! Tests that a misbehaving client cannot harm other clients. Its traffic is called *noise*. No faults are injected, so
+//! only the noise can cause an election.
 //!
-//! A round starts a new cluster, and has one phase for each of the `kinds`. During a phase, the `quiet` clients
-//! write and renew short leases, and `memory` samples the nodes. The cluster uses plaintext, because the noise opens
-//! thousands of connections, and has no memory limit, which would hide a node that exceeds its request budget.
+//! Each round starts a new cluster and runs one phase per kind of noise (see `kinds`). Meanwhile, well-behaved `quiet`
+//! clients write and renew short leases, and `memory` samples the nodes' memory use. TLS is off because the noise opens
+//! thousands of connections. There is no memory limit, because a limit would hide a node that exceeds its request
+//! budget.
 
 mod kinds;
 mod memory;
@@ -45,7 +47,7 @@ impl Plan {
         network: &str,
         runtime: &Handle,
     ) -> Result<(Vec<Phase>, Vec<String>)> {
-        let descriptors = raise_descriptor_limit().context("cannot raise the limit of open files")?;
+        let descriptors = raise_descriptor_limit().context("cannot raise the open file limit")?;
         let scale = Scale { percent: self.percent as usize, descriptors: descriptors as usize };
         let (mut phases, mut violations) = (Vec::new(), Vec::new());
         for number in 0..self.rounds {
@@ -139,7 +141,7 @@ impl<'a> Round<'a> {
         Ok(Phase { length: began.elapsed(), memory: self.memory.clone(), ..phase })
     }
 
-    /// Makes the noise beside the quiet clients.
+    /// Sends the noise while the quiet clients run.
     fn observe(&mut self, kind: Kind, phase: &mut Phase) -> Result<()> {
         let addresses: Vec<_> =
             self.cluster.members.iter().map(|node| self.cluster.client_address(*node)).collect();

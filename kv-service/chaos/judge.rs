@@ -1,5 +1,6 @@
-//! Checks that the store has kept its guarantees during the chaos test. Each submodule checks one part of the
-//! `Record`, which holds everything that the clients observed. Only `isolation` checks a `Phase` of noise.
+//! Checks that the store kept its guarantees during the chaos test. Each submodule checks one part of the `Record`,
+//! which holds everything that the clients observed. The exception is `isolation`, which checks the measurements taken
+//! while a client misbehaved (a `Phase`).
 
 mod calls;
 mod grpc;

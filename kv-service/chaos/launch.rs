@@ -29,8 +29,8 @@ impl Commands {
         })
     }
 
-    /// Gives a node the flags of its command. `tuning` has flags of `kvd run`, each with a value. `kvd etcd`
-    /// reads them from variables.
+    /// Sets a node's flags for `kvd run` or `kvd etcd`. `tuning` holds `kvd run` flags with their values, which `kvd
+    /// etcd` receives as environment variables.
     pub(crate) fn configure(self, node: &mut Node, is_etcd: bool, tuning: &[&str]) {
         if is_etcd {
             for pair in tuning.chunks(2) {

@@ -1,14 +1,14 @@
-//! Runs a real cluster under faults, and checks the answers that its clients receive.
-//! `cargo xtask chaos` builds and starts this program.
+//! The chaos test: runs a real cluster under faults and checks the responses that its clients receive. `cargo xtask
+//! chaos` builds and starts this program.
 //!
-//! The module `nemesis` injects faults into the `cluster`; `fault` lists their kinds. At the same time, the
-//! `clients` record all answers, and `history` reads every revision of the store. `restores` then takes moments from
-//! the continuous backup. `judge` checks the answers, the history and the restores, and `report` shows the result.
+//! `nemesis` injects the faults listed in `fault` into the `cluster`. Meanwhile, the `clients` record all responses,
+//! and `history` reads every revision of the store. Afterwards, `restores` runs point-in-time restores from the
+//! continuous backup. `judge` checks all of these records, and `report` shows the result.
 //!
-//! Before the faults, `isolation` runs the test kit's careless client against a cluster of its own. It records
-//! a `phase` for each kind of noise.
+//! Before the faults, `isolation` checks on a separate cluster that a misbehaving (*noisy*) client cannot harm others.
 //!
-//! With `--silent`, there are no faults. `nemesis::routine` operates the cluster correctly, and `silence` expects no alarm.
+//! With `--silent`, no faults are injected: `nemesis::routine` performs routine maintenance, and `silence` checks that
+//! it raises no alarm.
 
 mod clients;
 mod cluster;
@@ -213,10 +213,14 @@ fn torment(
                 Ok(restores) => record.restores = restores,
                 Err(error) => cluster.violation(&format!("the continuous backup is unusable: {error:#}"))?,
             }
-            cluster.say(format!("judge {} calls and {} revisions", record.calls.len(), record.history.len()));
+            cluster.say(format!(
+                "checking {} calls and {} revisions",
+                record.calls.len(),
+                record.history.len()
+            ));
             cluster.violations.extend(judge::judge(&record));
         }
-        Err(error) => cluster.violation(&format!("the history cannot be read after the run: {error}"))?,
+        Err(error) => cluster.violation(&format!("cannot read the history after the run: {error}"))?,
     }
     cluster.violations.extend(shared.violations());
     cluster.violations.extend(GrpcCounts::of(&record).violations());

@@ -162,7 +162,7 @@ impl Nemesis {
             }
         }
         let late: Vec<_> = goals.iter().map(|(node, _)| *node).collect();
-        let what = format!("no write at {} for {limit:?} {when}", names(&late));
+        let what = format!("no write succeeded on {} for {limit:?} {when}", names(&late));
         self.cluster.violation(&what)?;
         Ok(false)
     }

@@ -1,4 +1,5 @@
-//! What the program observes during one kind of noise.
+//! The measurements from one phase of the isolation test, in which a client sends one kind of abusive traffic
+//! (*noise*).
 
 use std::fmt;
 use std::time::Duration;

@@ -359,10 +359,7 @@ impl Display for Probe {
 impl Display for Lease {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { owner, protocol, id, ttl, renewed, revoked, missing, left, .. } = self;
-        write!(
-            f,
-            "lease {id:x} of {protocol} client {owner}, time to live {ttl:?}, last renewed at {renewed:.4?}"
-        )?;
+        write!(f, "lease {id:x} of {protocol} client {owner}, TTL {ttl:?}, last renewed at {renewed:.4?}")?;
         for (what, time) in [("revoked", revoked), ("missing", missing)] {
             if let Some(time) = time {
                 write!(f, ", {what} at {time:.4?}")?;

@@ -78,8 +78,8 @@ impl Report {
         let guarded = history.iter().filter(|changes| changes.contains_key(GUARDED)).count();
         format!(
             "{} faults in {seconds:.0} s; {} calls, {answered} of them successful, {:.0} a second; \
-             {received} updates on {} watches; {} leases; {guarded} writes by holders of a lock; \
-             {} of {} moments restored",
+             {received} updates on {} watches; {} leases; {guarded} writes by lock holders; \
+             {} of {} point-in-time restores succeeded",
             self.faults.len(),
             calls.len(),
             answered as f64 / seconds.max(1.0),

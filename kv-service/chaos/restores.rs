@@ -1,4 +1,4 @@
-//! Restores moments of the run from the continuous backup, with `kvd snapshot convert`.
+//! Runs point-in-time restores from the chaos test's continuous backup, using `kvd snapshot convert`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +11,7 @@ use raft_core::rng::Rng;
 
 use crate::record::{Moment, Pairs, Restore};
 
-/// The number of revisions, and of times. Every second one is from a range that the target lists.
+/// How many revisions, and how many times, to restore. Half are drawn from ranges that the target lists as restorable.
 const COUNT: usize = 8;
 
 /// The time limit for the last revision to reach the target.
@@ -28,11 +28,16 @@ pub(crate) struct Restorer {
 type Listed = (u64, Duration);
 
 impl Restorer {
-    /// Waits until the target has the revision `last`, checks all of it, and restores random moments before `length`.
+    /// Waits until revision `last` is backed up, verifies the backup, and restores random points in time before
+    /// `length`.
     pub(crate) fn run(&self, last: u64, length: Duration, rng: &mut Rng) -> Result<Vec<Restore>> {
         let waiting = Instant::now();
         while !self.ranges("list").is_ok_and(|ranges| ranges.last().is_some_and(|(_, end)| end.0 >= last)) {
-            ensure!(waiting.elapsed() < STORE_LIMIT, "it lacks revision {last}: {:?}", self.ranges("list"));
+            ensure!(
+                waiting.elapsed() < STORE_LIMIT,
+                "revision {last} was not backed up in time: {:?}",
+                self.ranges("list")
+            );
             sleep(Duration::from_millis(200));
         }
         let ranges = self.ranges("verify")?;
@@ -62,7 +67,8 @@ impl Restorer {
 
     fn ranges(&self, subcommand: &str) -> Result<Vec<(Listed, Listed)>> {
         let text = self.snapshot(subcommand, &[])?.or_else(|text| {
-            // A leader that was killed before its first full backup leaves entries without one.
+            // A leader that was killed before its first full backup leaves log entries with no full backup to apply
+            // them to.
             let is_harmless =
                 |line: &str| !line.contains(" is missing") || line.contains("or is not finished");
             ensure!(

@@ -70,7 +70,7 @@ pub(crate) fn filter(node: usize, rule: &str) -> Result<()> {
 
 /// Sends a node's connections for the first address of each route to the second. Resets its direct connections.
 pub(crate) fn divert(node: usize, routes: &[(SocketAddr, SocketAddr)]) -> Result<()> {
-    filter(node, &diversion(routes)).context("the fault proxy needs a kernel with nft_nat and nft_reject")
+    filter(node, &diversion(routes)).context("the `proxy` fault needs a kernel with nft_nat and nft_reject")
 }
 
 pub(crate) fn diversion(routes: &[(SocketAddr, SocketAddr)]) -> String {
@@ -127,7 +127,7 @@ fn ip(arguments: &str) -> Result<()> {
 
 fn tc(arguments: &str) -> Result<()> {
     run("tc", arguments.split(' '))
-        .context("the fault narrow needs a kernel with sch_htb, sch_tbf and cls_u32")
+        .context("the `narrow` fault needs a kernel with sch_htb, sch_tbf and cls_u32")
 }
 
 /// Runs a program until it ends. Returns an error if the program fails.

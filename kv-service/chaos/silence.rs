@@ -92,7 +92,7 @@ fn complaint_of_verify(cluster: &Cluster, checks_age: bool) -> Result<Option<Str
 pub(crate) fn failure(command: &str, output: &Output) -> Option<String> {
     let text = [&output.stdout[..], &output.stderr].concat();
     let text = String::from_utf8_lossy(&text);
-    (!output.status.success()).then(|| format!("{command} ends with {}: {}", output.status, text.trim()))
+    (!output.status.success()).then(|| format!("{command} failed with {}: {}", output.status, text.trim()))
 }
 
 #[cfg(test)]

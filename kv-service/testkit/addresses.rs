@@ -12,7 +12,7 @@ const PORTS: Range<usize> = 18_300..19_000;
 
 /// Reserves a loopback network until this process ends, and returns its first three bytes.
 pub(crate) fn own_network() -> String {
-    // The number of a port names the network, because the kernel gives each port to only one socket.
+    // The network is derived from a port number, which is unique because the kernel binds each port only once.
     let claim = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     let [high, low] = claim.local_addr().expect("it is bound").port().to_be_bytes();
     std::mem::forget(claim);

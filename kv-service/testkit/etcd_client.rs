@@ -1,4 +1,4 @@
-//! An imitation of etcd's Go client (`clientv3`). This file has its connections, and its rules for retries.
+//! A test client that imitates etcd's Go client (`clientv3`). This file handles connections and retry rules.
 //!
 //! A call can go to any node, and is sent once. The module uses only tokio's clock and the caller's random
 //! numbers, so a simulation stays deterministic.
@@ -36,9 +36,9 @@ pub(crate) const UNAVAILABLE: Code = 14;
 pub(crate) enum Failure {
     #[error("gRPC: {0}")]
     Grpc(#[from] GrpcError),
-    #[error("gRPC: no answer within the time limit")]
+    #[error("gRPC: the request timed out")]
     Timeout,
-    #[error("gRPC: the node has ended the stream without an error")]
+    #[error("gRPC: the node closed the stream without an error")]
     Ended,
 }
 

@@ -27,7 +27,7 @@ const DEFAULT_WINDOW: u32 = 65_535;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
-    /// Leaves the processor to the servers. The headers of a call are six bytes, and window updates are rare.
+    /// Uses as little CPU as possible: a call's headers take six bytes, and window updates are rare.
     Fast,
     /// Sends all headers as text, and reopens its windows after each frame. An idle connection needs little memory.
     Plain,
@@ -350,7 +350,7 @@ impl<T: Copy> Connection<T> {
             GOAWAY => {
                 let (_last_id, code) = (payload.try_get_u32()?, payload.try_get_u32()?);
                 return Err(Error::other(format!(
-                    "the node has sent GOAWAY with the code {code} {}",
+                    "the node sent GOAWAY with the code {code} {}",
                     String::from_utf8_lossy(payload)
                 )));
             }
@@ -385,7 +385,7 @@ impl Connection {
 
     /// Waits for the next answer of any call. A failed call is an error.
     pub(crate) async fn answer(&mut self) -> Result<Bytes> {
-        self.next().await?.1.ok_or_else(|| Error::other("the node has ended a call without an answer"))
+        self.next().await?.1.ok_or_else(|| Error::other("the node ended a call without a response"))
     }
 
     /// Lets the node send `bytes` more, and waits for a frame.

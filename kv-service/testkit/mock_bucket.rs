@@ -1,4 +1,4 @@
-//! A small server for S3 that misbehaves on request, and a proxy. Each request of a node has its own connection.
+//! A mock S3 server with injectable faults, and a proxy. Nodes open a new connection for each request.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -11,7 +11,7 @@ use std::{env, thread};
 pub(crate) struct Request {
     pub(crate) method: String,
     pub(crate) key: String,
-    /// The whole head, in lower case.
+    /// The whole HTTP request head, in lower case.
     pub(crate) head: String,
 }
 

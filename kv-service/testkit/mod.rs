@@ -1,7 +1,7 @@
 //! The code that the integration tests, chaos and the gRPC benchmark share. Each includes it with `#[path]`.
 //!
 //! `cluster` and `node` run real processes, which `production` configures as the manual recommends. `http2` is a raw
-//! gRPC client, `noise` is a careless client, and `etcd_client` imitates etcd's Go client.
+//! gRPC client, `noise` is a misbehaving client, and `etcd_client` imitates etcd's Go client.
 
 #![allow(dead_code, reason = "each program uses only a part of the kit")]
 

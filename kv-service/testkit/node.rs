@@ -56,7 +56,7 @@ impl Node {
 
     /// Starts [`Self::command`] or any other command as this node, and appends its output to the log.
     pub(crate) fn spawn(&mut self, command: &mut Command) -> Result<()> {
-        assert!(!self.is_running(), "{} runs already", self.name);
+        assert!(!self.is_running(), "{} is already running", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log_file);
         let log = log.with_context(|| format!("cannot open {}", self.log_file.display()))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -75,7 +75,7 @@ impl Node {
 
     /// Returns the process of a node that must be running.
     pub(crate) fn running(&self) -> Pid {
-        self.process().unwrap_or_else(|| panic!("{} does not run", self.name))
+        self.process().unwrap_or_else(|| panic!("{} is not running", self.name))
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -89,7 +89,7 @@ impl Node {
 
     /// Kills a running node, and waits until it has ended.
     pub(crate) fn kill(&mut self) {
-        let mut child = self.child.take().unwrap_or_else(|| panic!("{} does not run", self.name));
+        let mut child = self.child.take().unwrap_or_else(|| panic!("{} is not running", self.name));
         child.kill().expect("a child can be killed");
         child.wait().expect("a killed child ends");
     }

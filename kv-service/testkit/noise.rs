@@ -1,7 +1,7 @@
-//! A careless client. Each method of [`Noise`] is one behaviour that must not hurt the other clients of a node.
+//! A misbehaving client for isolation tests. Each method of [`Noise`] sends one kind of abusive traffic, which must not
+//! harm the node's other clients.
 //!
-//! `hoarding` has the behaviours that take memory and connections, and `work` those that take processor
-//! time.
+//! The methods in `hoarding` consume memory and connections, and those in `work` consume CPU time.
 
 mod hoarding;
 pub(crate) mod requests;
@@ -32,10 +32,10 @@ pub(crate) enum Protocol {
     Json,
 }
 
-/// A careless client of one node. Its connections stay open until the caller drops it.
+/// A misbehaving client of one node. Its connections stay open until the caller drops it.
 pub(crate) struct Noise {
     address: String,
-    /// The time limit of each behaviour.
+    /// The timeout of each method.
     limit: Duration,
     sent: AtomicUsize,
     connecting: Semaphore,
@@ -89,8 +89,8 @@ impl Noise {
         self.readers.lock().expect("no code panics with this lock").spawn(reader);
     }
 
-    /// Runs all connections until the time limit. Returns the results of the successful ones. A failure is
-    /// no error, because the node may stall or close a careless connection.
+    /// Runs all connections until the timeout, and returns the results of those that succeed. Failures are expected,
+    /// because the node may stall or close an abusive connection.
     async fn together<T>(&self, all: impl Iterator<Item = impl Future<Output = io::Result<T>>>) -> Vec<T> {
         let results = join_all(all.map(|connection| timeout(self.limit, connection))).await;
         results.into_iter().flatten().flatten().collect()

@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-/// A client that hoards stops sending when the node has accepted nothing for this time.
+/// A write gives up when the node accepts no data for this long.
 pub(super) const STALL: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -82,7 +82,7 @@ impl Socket {
         // The node cannot respond to a request that TLS still buffers.
         _ = Pin::new(&mut *stream).poll_flush(context)?;
         if ready!(pin!(stream.read_buf(buffer)).poll(context))? == 0 {
-            let closed = io::Error::new(ErrorKind::UnexpectedEof, "the node has closed the connection");
+            let closed = io::Error::new(ErrorKind::UnexpectedEof, "the node closed the connection");
             return Poll::Ready(Err(closed));
         }
         Poll::Ready(Ok(()))

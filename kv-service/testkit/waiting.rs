@@ -16,7 +16,7 @@ pub(crate) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> 
         if let Some(found) = attempt().await {
             return found;
         }
-        assert!(Instant::now() < end, "waited for {what} in vain");
+        assert!(Instant::now() < end, "timed out waiting for {what}");
         tokio::time::sleep(POLL).await;
     }
 }

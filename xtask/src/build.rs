@@ -1,8 +1,8 @@
-//! The builds of this workspace.
+//! The cargo commands with which xtask builds the workspace.
 //!
-//! Cargo resolves features for the selected crates, so another selection compiles shared dependencies again.
-//! Each build here therefore selects the whole workspace, and names its targets. The exception is a quick test of
-//! the Raft crates alone, whose few dependencies compile much faster than the server.
+//! Cargo resolves features for the selected crates, so changing the selection recompiles shared dependencies. Each
+//! build therefore selects the whole workspace and names its targets. The exception is a quick test of only the Raft
+//! crates, whose few dependencies compile much faster than the server.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -27,7 +27,7 @@ pub(crate) fn programs(profile: &str) -> Result<PathBuf> {
     Ok(workspace::target()?.join(profile))
 }
 
-/// Builds kvd and kvctl with a static C library, so that they run on each Linux. Returns their directory.
+/// Builds kvd and kvctl with a static C library, so that they run on any Linux distribution. Returns their directory.
 ///
 /// # Errors
 /// The programs cannot be built.
@@ -39,7 +39,7 @@ pub(crate) fn static_programs() -> Result<PathBuf> {
     let flags = format!("-Ctarget-feature=+crt-static\x1f-Clink-arg={}", names.display());
     build.env("CARGO_ENCODED_RUSTFLAGS", flags).env("CARGO_PROFILE_RELEASE_DEBUG", "false");
     command::run(build.args(PROGRAMS))
-        .context("Debian has the static C library in libc6-dev, and Fedora in glibc-static")?;
+        .context("the static build failed; it needs libc6-dev on Debian, or glibc-static on Fedora")?;
     Ok(workspace::target()?.join(host).join("release"))
 }
 

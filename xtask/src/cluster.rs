@@ -24,7 +24,7 @@ pub(crate) use self::table::{columns, render};
 use crate::command::{quoted, shown};
 use crate::workspace;
 
-/// Time limit of one status request to the cluster.
+/// Timeout of one status request.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time that a node gets to stop after SIGTERM, before xtask kills it.
 pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(10);
@@ -93,7 +93,7 @@ impl Location {
         match file.try_lock() {
             Ok(()) => Ok(Lock { dir, file }),
             Err(TryLockError::WouldBlock) => {
-                bail!("another xtask is changing the cluster in {}: wait until it has finished", shown(&dir))
+                bail!("another xtask is changing the cluster in {}: wait for it to finish", shown(&dir))
             }
             Err(TryLockError::Error(error)) => {
                 Err(error).with_context(|| format!("cannot lock {}", path.display()))
@@ -181,7 +181,10 @@ impl Cluster {
         };
         let cluster = serde_json::from_str(&text);
         cluster.map(Some).with_context(|| {
-            format!("{} is not a cluster file: stop its kvd processes, then remove it", path.display())
+            format!(
+                "{} is not a cluster file: stop the cluster's kvd processes, then remove the file",
+                path.display()
+            )
         })
     }
 

@@ -1,5 +1,5 @@
-//! The help of the programs to which xtask passes its arguments. xtask has copies of these texts in the directory
-//! `help`, so that `--help` builds nothing. A test compares each copy with its program.
+//! Help texts for `chaos`, `explore` and `sim`, which pass their arguments on to other programs. `xtask/help` holds
+//! copies so that `--help` needs no build. Tests compare each copy with the program's real help.
 
 use std::ffi::OsStr;
 

@@ -54,7 +54,7 @@ enum Command {
     Env(env::Args),
     /// Kill a node (SIGKILL).
     Kill(kill::Args),
-    /// Restart a node with the same command line. Stops it first if it runs.
+    /// Restart a node with the same command line. Stops it first if it is running.
     Restart(restart::Args),
     /// Freeze a node (SIGSTOP).
     Stop(stop::Args),
@@ -74,15 +74,15 @@ enum Command {
     Explore(sim::Args),
     /// Run a cluster of real processes under faults, and check what its clients see.
     Chaos(chaos::Args),
-    /// Plant each seeded bug in a copy of its crate, and report which check notices it.
+    /// Plant each seeded bug in a copy of its crate, and report which check detects it.
     Bugs(bugs::Args),
-    /// Run the long checks, and search for faults with fresh seeds.
+    /// Run the long checks, and search for bugs with fresh seeds.
     Campaign(campaign::Args),
-    /// Fuzz the parsers, guided by coverage.
+    /// Run coverage-guided fuzzing on the parsers.
     Fuzz(fuzz::Args),
     /// Measure puts and linearizable gets on the running local cluster, or compare with etcd, openraft and raft-rs.
     Bench(bench::Args),
-    /// Measure how long writes stop when the leader of the local cluster fails.
+    /// Measure the failover time of the local cluster.
     Outages(outages::Args),
     /// Build a Debian package with kvd, kvctl, their man pages and the systemd unit.
     Package,

@@ -1,4 +1,4 @@
-//! Collects the licences of the code that kvd and kvctl contain. Most of them require a copy beside a program.
+//! Collects the licences of the code linked into kvd and kvctl. Most require that their text ships with the binaries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -126,7 +126,7 @@ impl Process {
         let sent = self.signal(Signal::KILL)?;
         anyhow::ensure!(
             self.wait_gone(Duration::from_secs(5)),
-            "pid {} still runs 5 s after SIGKILL",
+            "pid {} is still running 5 s after SIGKILL",
             self.pid
         );
         Ok(sent)

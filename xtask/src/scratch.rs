@@ -9,7 +9,7 @@ use std::{env, fs, process};
 use anyhow::{Context, Result};
 use rustix::net::{self, AddressFamily, SocketType};
 
-/// A directory in the temporary directory. Dropping it removes the directory.
+/// A temporary directory, removed on drop.
 pub(crate) struct TemporaryDirectory(PathBuf);
 
 impl TemporaryDirectory {
@@ -49,7 +49,8 @@ pub(crate) fn free_addresses(count: usize) -> Result<Vec<String>> {
     (0..count).map(|_| reserve_address().context("cannot reserve a port")).collect()
 }
 
-/// The kernel assigns the port of a bound socket to no other, while a listener that asks for it by number gets it.
+/// While the socket is bound, the kernel never picks its port for another socket, but a listener can still bind the
+/// port explicitly.
 fn reserve_address() -> Result<String> {
     let socket = net::socket(AddressFamily::INET, SocketType::STREAM, None)?;
     net::sockopt::set_socket_reuseaddr(&socket, true)?;

@@ -97,7 +97,7 @@ impl Parser<'_> {
     fn take(&mut self, line: &str) -> Result<(), String> {
         if let Some(name) = line.strip_prefix("== ") {
             if self.bugs.iter().any(|bug| bug.name == name) {
-                return Err(format!("{name} is there twice; choose another name"));
+                return Err(format!("{name} is defined twice; choose another name"));
             }
             self.bugs.push(Bug { line: self.line, name: name.to_owned(), ..Bug::default() });
             return Ok(());

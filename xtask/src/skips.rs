@@ -1,4 +1,4 @@
-//! Collects the checks that have not run, for the last lines of a command.
+//! Collects skipped checks for the summary that a command prints at its end.
 //!
 //! A check reports a skip with a line `SKIPPED: reason`. `.ci/run` fails if the reason starts with `missing program`.
 

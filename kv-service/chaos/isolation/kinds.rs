@@ -1,4 +1,4 @@
-//! The kinds of noise, and their sizes.
+//! The kinds of abusive client traffic (*noise*) that the isolation test sends, and how much of each.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ const WORK_LIMIT: Duration = Duration::from_secs(120);
 /// With 32 ranges of this many keys, a transaction stays just within the limit of visited keys.
 const ADMITTED_KEYS: usize = 62_000;
 
-/// The kinds run in this order. Data and connections raise the allowed memory, so their kinds come late.
+/// The kinds run in this order. Those that add data or connections come late, because they raise the memory allowance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
     Burst,
@@ -58,7 +58,7 @@ impl Kind {
         (self == Self::ManyLeases).into()
     }
 
-    /// Returns the time to live of the quiet leases. A node may need 3 s to close a connection that hoards.
+    /// Returns the TTL of the quiet clients' leases. A node may need 3 s to close a connection that ties up memory.
     pub(super) const fn lease_ttl(self) -> Duration {
         Duration::from_secs(if self.hoards() { 4 } else { 2 })
     }
@@ -67,7 +67,7 @@ impl Kind {
         self.only_hoards() || matches!(self, Self::ManyWatches | Self::UnreadRanges)
     }
 
-    /// Whether the kind hoards, and has no step that must succeed.
+    /// Whether this kind only ties up resources, and has no step that must succeed.
     const fn only_hoards(self) -> bool {
         matches!(
             self,
@@ -155,13 +155,16 @@ impl Stage {
             Kind::SortedTransaction => {
                 noise.sorted_transaction(KEYS, self.grow(noise, 500_000).await?).await?;
                 let is_applied = noise.sorted_transaction(KEYS, scale.of(ADMITTED_KEYS)).await?;
-                ensure!(is_applied, "the node refuses a transaction within the limit of visited keys");
+                ensure!(
+                    is_applied,
+                    "the node rejected a transaction that is within the limit on visited keys"
+                );
             }
             Kind::LargeDelete => {
                 let keys = self.grow(noise, 1_000_000).await?;
                 self.keys = 0;
                 let deleted = noise.large_delete(KEYS).await?;
-                ensure!(deleted == keys, "the node has deleted {deleted} keys, expected {keys}");
+                ensure!(deleted == keys, "the node deleted {deleted} keys, expected {keys}");
             }
             Kind::LargeRevocation => noise.large_revocation(LEASED, scale.of(400_000)).await?,
             Kind::ManyConnections => {
@@ -195,6 +198,6 @@ async fn connect(noise: &Noise, count: usize) -> Result<()> {
     ensure!(watchers.len() == count, "the node serves {} connections, expected {count}", watchers.len());
     noise.fill(WATCHED, 0..1, 8, 0).await?;
     let events = try_join_all(watchers.iter_mut().map(Connection::answer));
-    timeout(WORK_LIMIT, events).await.context("a watch gets no event")??;
+    timeout(WORK_LIMIT, events).await.context("timed out waiting for a watch event")??;
     Ok(())
 }

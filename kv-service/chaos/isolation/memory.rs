@@ -9,13 +9,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::testkit::node::memory;
 
 const INTERVAL: Duration = Duration::from_millis(20);
-/// The sampler kills a node with more memory, to protect the machine.
+/// The sampler kills a node that exceeds this size, to protect the machine.
 const MAX_BYTES: u64 = 2_000_000_000;
 
 #[derive(Clone, Default)]
 pub(super) struct Sample {
     pub(super) peak: u64,
-    /// How the process has ended, or `None` if it runs.
+    /// How the process exited, or `None` if it is still running.
     pub(super) end: Option<&'static str>,
 }
 
@@ -50,7 +50,7 @@ impl Sampler {
 impl Sample {
     fn update(&mut self, process: Pid) {
         let Some(bytes) = resident(process) else {
-            self.end.get_or_insert("has ended by itself");
+            self.end.get_or_insert("exited unexpectedly");
             return;
         };
         self.peak = self.peak.max(bytes);

@@ -1,4 +1,5 @@
-//! The well-behaved clients beside the noise. At each node, they write, read the status and renew short leases.
+//! The well-behaved (*quiet*) clients of the isolation test. While another client misbehaves, they write, read the
+//! status and renew short leases on every node.
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +35,7 @@ pub(super) struct Quiet {
     pub(super) client: Client,
     running: watch::Sender<()>,
     writers: Vec<JoinHandle<Seen>>,
-    /// The name of each owner of a lease, and its task. The task returns whether the lease has lasted.
+    /// Each lease owner's name and task. The task returns whether the lease survived.
     owners: Vec<(String, JoinHandle<Result<bool>>)>,
 }
 
@@ -101,7 +102,9 @@ impl Quiet {
         for (node, seen) in all.iter().enumerate() {
             phase.longest_put = phase.longest_put.max(seen.longest_put);
             if let Some(error) = &seen.failure {
-                phase.failures.push(format!("{} does not serve a quiet client: {error:#}", name(node)));
+                phase
+                    .failures
+                    .push(format!("{} failed to serve a well-behaved client: {error:#}", name(node)));
             }
         }
         Ok(all)

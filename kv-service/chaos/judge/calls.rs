@@ -87,7 +87,7 @@ impl<'a> Returned<'a> {
         let is_older = call.revision()? < least;
         is_older.then(|| {
             format!(
-                "a call has an older revision than one that had ended before it began:\n{earlier}\n{call}"
+                "real-time order violated: a call returned an older revision than an earlier, completed call:\n{earlier}\n{call}"
             )
         })
     }
@@ -125,9 +125,9 @@ fn replay(Record { calls, leases, history, .. }: &Record, returned: Returned<'_>
     }
     let lost = writers.into_values().chain(readers.into_values()).flatten();
     let last = history.len();
-    violations.extend(
-        lost.map(|call| format!("the history ends at revision {last}, but a call was answered:\n{call}")),
-    );
+    violations.extend(lost.map(|call| {
+        format!("the history ends at revision {last}, but a call returned a later revision:\n{call}")
+    }));
     violations
 }
 
@@ -155,7 +155,7 @@ impl Replay<'_> {
                 if keys != self.keys {
                     let changes = describe(changes);
                     return Err(format!(
-                        "the store has made other changes ({changes}) than this call:\n{writer}"
+                        "the store made other changes ({changes}) than this call requested:\n{writer}"
                     ));
                 }
                 compare(writer, result.as_ref())
@@ -182,7 +182,8 @@ impl Replay<'_> {
             return Ok(());
         }
         let (changes, culprit) = (describe(changes), calls.iter().find(|call| explains(call)));
-        let culprit = culprit.map_or_else(String::new, |call| format!(". This call would make it:\n{call}"));
+        let culprit =
+            culprit.map_or_else(String::new, |call| format!(". The change matches this call:\n{call}"));
         Err(format!("revision {revision} has a change that must not exist ({changes}){culprit}"))
     }
 
@@ -262,6 +263,6 @@ fn leases(transaction: &Transaction<'_>) -> impl Iterator<Item = u64> {
 fn compare(call: &Call, expected: Option<&TransactionResult>) -> Result<(), String> {
     match &call.outcome {
         Outcome::Answered { result, .. } if Some(result) == expected => Ok(()),
-        _ => Err(format!("a call has a wrong answer:\n{call}\nexpected: {expected:?}")),
+        _ => Err(format!("a call received a wrong answer:\n{call}\nexpected: {expected:?}")),
     }
 }

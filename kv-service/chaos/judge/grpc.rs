@@ -1,5 +1,5 @@
-//! Counts what the gRPC clients have achieved. Clients whose calls all fail break no other rule, so a run
-//! also fails if one kind of gRPC client has achieved nothing.
+//! Counts the successful operations of the gRPC clients. A client whose calls all fail would pass every other check, so
+//! a run also fails if one kind of gRPC client never succeeded.
 
 use std::fmt::{self, Display};
 

@@ -1,4 +1,4 @@
-//! Checks that a noisy client has not hurt the cluster.
+//! Checks that a misbehaving (*noisy*) client caused no election, no lost lease and no excessive memory use.
 
 use crate::nodes::name;
 use crate::phase::{MIB, Phase};
@@ -7,21 +7,20 @@ use crate::phase::{MIB, Phase};
 pub(crate) fn judge_noise(phase: &Phase) -> Vec<String> {
     let mut violations = phase.failures.clone();
     if phase.sent == 0 {
-        violations.push("the noisy client has sent no request".to_owned());
+        violations.push("the noisy client sent no requests".to_owned());
     }
     if phase.terms > phase.transfers {
         violations.push(format!(
-            "an election: the term has grown by {}, expected {}",
+            "an election occurred: the term increased by {}, expected {}",
             phase.terms, phase.transfers
         ));
     }
-    violations
-        .extend(phase.lost_leases.iter().map(|owner| format!("{owner} has lost a lease that it renewed")));
+    violations.extend(phase.lost_leases.iter().map(|owner| format!("{owner} lost a lease that it renewed")));
     for (node, memory) in phase.memory.iter().enumerate().filter(|(_, memory)| memory.peak > memory.allowed())
     {
         let [peak, allowed, data] = [memory.peak, memory.allowed(), memory.data].map(|bytes| bytes / MIB);
         violations.push(format!(
-            "{} has used {peak} MiB with {data} MiB of data, expected at most {allowed} MiB",
+            "{} used {peak} MiB with {data} MiB of data, expected at most {allowed} MiB",
             name(node)
         ));
     }

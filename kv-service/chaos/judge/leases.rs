@@ -5,9 +5,9 @@
 //! contains a revision before `r`, then `r` did not exist when the call began. The judge uses these bounds to
 //! check that each lease ends:
 //!
-//! 1. **Not too early.** A lease exists for its time to live after each renewal.
-//! 2. **Not too late.** A lease that is not renewed ends after its time to live. Each new leader can restart
-//!    the lease's time to live. Time in which the cluster does not serve requests does not count.
+//! 1. **Not too early.** A lease exists for its TTL after each renewal.
+//! 2. **Not too late.** A lease that is not renewed ends after its TTL. Each new leader can restart
+//!    the lease's TTL. Time in which the cluster does not serve requests does not count.
 //! 3. **Completely.** No key is added to a lease that has ended. (The module `calls` verifies that
 //!    all keys of a lease are deleted at the same revision.)
 
@@ -78,11 +78,8 @@ fn early(lease: &Lease, end: Option<u64>, clock: &Clock<'_>) -> Option<String> {
         return Some("a lease did not exist, although its owner had renewed it in time".to_owned());
     }
     let (end, (revision, call)) = (end?, clock.returned.before(promised)?);
-    (revision >= end).then(|| {
-        format!(
-            "a lease ended at revision {end}, before its time to live was over. This call shows it:\n{call}"
-        )
-    })
+    (revision >= end)
+        .then(|| format!("a lease ended at revision {end}, before its TTL expired. Evidence:\n{call}"))
 }
 
 fn late(lease: &Lease, end: Option<u64>, clock: &Clock<'_>) -> Option<String> {
@@ -92,7 +89,7 @@ fn late(lease: &Lease, end: Option<u64>, clock: &Clock<'_>) -> Option<String> {
     (served > allowed).then(|| {
         format!(
             "a lease without an owner still existed after {served:?} of service and {leaders} leader changes \
-             (expected at most {allowed:?}). This call shows it:\n{call}"
+             (expected at most {allowed:?}). Evidence:\n{call}"
         )
     })
 }

@@ -114,10 +114,10 @@ fn check(call: &Call, candidates: &[Candidate<'_>]) -> Result<(), String> {
     let what = if present.any(|candidate| candidate.key == key) {
         "the lock had two holders"
     } else {
-        "a call with an old token has succeeded"
+        "a call with a stale fencing token succeeded"
     };
     Err(format!(
-        "{what}: at revision {seen}, the holder was {holder}, but the fence of {} held:\n{call}",
+        "{what}: at revision {seen}, the holder was {holder}, but the fencing check passed for {}:\n{call}",
         text(key)
     ))
 }

@@ -1,11 +1,12 @@
-//! Compares the probes of each node with the writes that a client has sent to that node.
+//! Checks each node's health probes against the writes that a client sent to that node. There are two kinds of errors:
 //!
-//! * **False green.** `/readyz` or `/health` passes late in a stall. In a stall, the node's writes stay without a
+//! * **False green.** `/readyz` or `/health` passes late in a stall. During a *stall*, the node's writes get no
 //!   result, and no write of any client completes.
 //! * **False alarm.** A probe fails while the node completes writes, or in a calm period. `/livez` also must not fail
 //!   in a stall. No node may report different data or a copy of a member, because no fault creates one.
 //!
-//! A slow machine makes writes slow. The judge then compares fewer probes, and its verdicts stay true.
+//! A *calm period* is a time without faults. On a slow machine fewer probes can be checked, but the verdicts stay
+//! valid.
 
 use std::fmt::{self, Display};
 use std::ops::Range;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use crate::nodes::{NODES, name};
 use crate::record::{Calm, Ending, Page, Probe, Record, Write};
 
-/// A node must fail after 5 s without progress, and notices that within 6 s. The rest is a margin.
+/// A node must report itself unready after 5 s without progress, and detects that within 6 s. The rest is a margin.
 const STALL: Duration = Duration::from_secs(8);
 /// The time before the end of a stall in which the node may already apply entries.
 const RECOVERY: Duration = Duration::from_secs(2);
@@ -38,7 +39,7 @@ pub(crate) struct ProbeCounts {
     probes: usize,
     pub(super) rightly_green: usize,
     pub(super) rightly_red: usize,
-    /// The failed probes for which the writes allow both answers.
+    /// Failed probes for which either result would have been correct.
     other_red: usize,
     false_greens: Vec<String>,
     false_alarms: Vec<String>,
@@ -90,11 +91,11 @@ impl ProbeCounts {
         }
     }
 
-    /// Probers that get no answers break no rule, so a run also fails if it has compared nothing.
+    /// Probes that never get a response would pass every check, so a run also fails if nothing was compared.
     pub(crate) fn violations(&self) -> Vec<String> {
         let counts = [(self.rightly_green, "a probe that had to pass"), (self.readings, "kv_state_diverged")];
         let missing = counts.iter().filter(|(count, _)| *count == 0);
-        missing.map(|(_, what)| format!("no node has answered {what}")).collect()
+        missing.map(|(_, what)| format!("no node returned a result for {what}")).collect()
     }
 }
 
@@ -121,7 +122,7 @@ pub(super) fn false_alarms(record: &Record) -> Vec<String> {
     ProbeCounts::of(record).false_alarms
 }
 
-/// Finds the reports of different data and of copies.
+/// Finds reports of diverged state and of cloned members.
 pub(super) fn false_reports(record: &Record) -> Vec<String> {
     let corrupt = record.probes.iter().filter(|probe| probe.text.contains("CORRUPT"));
     let mut found: Vec<_> = corrupt.map(|probe| format!("false alarm: CORRUPT is active\n{probe}")).collect();
@@ -185,7 +186,7 @@ impl Periods {
             return Some("in a calm period");
         }
         if probe.page == Page::Livez && is_in(&self.stalls) && !probe.text.contains("no longer a member") {
-            return Some("in a stall, which a restart does not end");
+            return Some("in a stall, which a restart would not fix");
         }
         if is_only_learner(probe) {
             return None;
@@ -214,7 +215,8 @@ impl Periods {
     }
 }
 
-/// Returns the times of all series of consecutive writes that are `selected`, and of which each `continues` the last.
+/// Returns the time span of each run of consecutive `selected` writes in which every write `continues` the previous
+/// one.
 fn series(
     writes: &[&Write],
     selected: impl Fn(&Write) -> bool,

@@ -1,5 +1,7 @@
-//! Decides whether each restore has exactly the requested moment. A time has each revision that a client has seen before
-//! it, and no write that a client has begun after it. Only a moment that the target does not list may fail.
+//! Checks that each point-in-time restore produced exactly the requested state.
+//!
+//! A restore to time T must contain every revision that a client saw before T, and no write that began after T. A
+//! restore may fail only if the backup target does not list the requested point as restorable.
 
 use std::time::Duration;
 
@@ -19,12 +21,12 @@ fn check(restore: &Restore, record: &Record) -> Result<(), String> {
     let (revision, pairs) = match &restore.result {
         Ok((revision, pairs)) => (*revision, pairs),
         Err(error) if restore.is_listed => {
-            return Err(format!("has failed, although the target lists it: {error}"));
+            return Err(format!("failed, although the target lists it: {error}"));
         }
         Err(_) => return Ok(()),
     };
     let history =
-        record.history.get(..revision as usize).ok_or(format!("has the unknown revision {revision}"))?;
+        record.history.get(..revision as usize).ok_or(format!("produced the unknown revision {revision}"))?;
     let mut expected = Pairs::new();
     history.iter().for_each(|changes| patch(&mut expected, changes));
     if *pairs != expected {
@@ -41,7 +43,7 @@ fn check(restore: &Restore, record: &Record) -> Result<(), String> {
             return Err(format!("ends with revision {revision}, and lacks {call}"));
         }
         if call.began > time + PRECISION && call.has_changed() && seen <= revision {
-            return Err(format!("ends with revision {revision}, and has the later {call}"));
+            return Err(format!("ends with revision {revision}, and includes the later write {call}"));
         }
     }
     Ok(())

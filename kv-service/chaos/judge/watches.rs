@@ -83,12 +83,12 @@ fn check(watched: &Watched, writes: &HashMap<u64, &Call>, record: &Record) -> Re
                 }
                 format!("returned wrong changes at revision {revision}")
             }
-            _ => format!("returned revision {found}, which has no change of its keys"),
+            _ => format!("returned revision {found}, which changed none of its keys"),
         };
         return Err((found, format!("{what} {}", at(*time))));
     }
     match expected.next() {
-        Some((revision, _)) => Err((revision, format!("has not returned revision {revision}"))),
+        Some((revision, _)) => Err((revision, format!("never returned revision {revision}"))),
         None => Ok(()),
     }
 }

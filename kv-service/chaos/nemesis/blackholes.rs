@@ -42,7 +42,7 @@ impl Nemesis {
 
     fn forget_twice(&mut self, proxy: &Proxy, members: &[usize]) -> Result<()> {
         self.wait_between(500, 1500)?;
-        // Heartbeats can survive this step, and keep a leader in office whose entries are lost.
+        // Heartbeats may still get through, so a leader can keep its role while its entries are dropped.
         let count = proxy.forget(|| self.is_heads());
         if self.require_resumption(members, &format!("after the proxy forgot {count} random flows"))? {
             let count = proxy.forget(|| true);
@@ -83,7 +83,7 @@ impl Nemesis {
                 break;
             }
             if began.elapsed() > RESUME_LIMIT {
-                self.cluster.violation(&format!("no large write for {RESUME_LIMIT:?} {when}"))?;
+                self.cluster.violation(&format!("no large write succeeded for {RESUME_LIMIT:?} {when}"))?;
                 return Ok(false);
             }
         }

@@ -1,4 +1,4 @@
-//! Faults of disks: failing, slow and hanging syncs, no space, power cuts, flipped bits.
+//! Disk faults: failing, slow and hanging fsyncs, full disks, power cuts and flipped bits.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -20,10 +20,10 @@ use crate::sandbox;
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(15);
 /// A node counts as caught up if it lags by fewer than this many committed entries.
 const MAX_LAG: u64 = 200;
-/// The place of the data in a new directory of `kvd etcd`.
+/// Where `kvd etcd` keeps its data inside a new data directory.
 const BELOW_MEMBER: &str = "member/kvd";
 
-/// The time after which `strace` has attached, and the writes that were already durable have their answers.
+/// Long enough for `strace` to attach, and for writes that were already durable to be acknowledged.
 const HANG_BEGUN: Duration = Duration::from_secs(4);
 
 impl Nemesis {
@@ -33,7 +33,7 @@ impl Nemesis {
         let (node, name) = self.choose(Target::Any)?;
         let when = format!("{}{}", 1 + self.below(60), self.pick(&["", "+"]));
         let error = self.pick(&["EIO", "ENOSPC"]);
-        self.cluster.say(format!("syncs of {name} fail with {error}, when={when}"));
+        self.cluster.say(format!("fsyncs on {name} fail with {error}, when={when}"));
         self.cluster.may_exit = Some(node);
         let starts = |cluster: &Cluster| cluster.shared.starts[node].load(SeqCst);
         let (before, end) = (starts(&self.cluster), Instant::now() + Duration::from_secs(6));
@@ -46,7 +46,7 @@ impl Nemesis {
 
     pub(crate) fn delay_syncs(&mut self) -> Result<()> {
         let ((node, name), delay) = (self.choose(Target::Any)?, self.pick(&[20, 100, 400, 1500]));
-        self.cluster.say(format!("each sync of {name} takes {delay} ms longer"));
+        self.cluster.say(format!("each fsync on {name} takes {delay} ms longer"));
         let strace = self.strace(node, &format!("delay_enter={delay}000"))?;
         self.wait_between(2000, 7000)?;
         detach(strace)
@@ -59,7 +59,7 @@ impl Nemesis {
         if self.rng.below(4) > 0 {
             nodes.retain(|node| *node != spared);
         }
-        self.cluster.say(format!("syncs of {} hang", names(&nodes)));
+        self.cluster.say(format!("fsyncs on {} hang", names(&nodes)));
         // The delay ends early when `strace` detaches.
         let inject = format!("delay_enter={}", (2 * LONG).as_micros());
         let straces = nodes.iter().map(|node| self.strace(*node, &inject)).collect::<Result<Vec<_>>>()?;
@@ -69,8 +69,9 @@ impl Nemesis {
         let completed = self.cluster.shared.changes.load(SeqCst) - before;
         straces.into_iter().try_for_each(detach)?;
         if completed > 0 {
-            self.cluster
-                .violation(&format!("{completed} writes completed while the syncs of a majority hung"))?;
+            self.cluster.violation(&format!(
+                "{completed} writes completed while fsyncs hung on a majority of nodes"
+            ))?;
         }
         Ok(())
     }
@@ -78,7 +79,12 @@ impl Nemesis {
     /// Starts `strace`, which makes the syncs of a node fail or take longer. `inject` describes the fault in
     /// the syntax of strace's `-e inject` option.
     fn strace(&self, node: usize, inject: &str) -> Result<Child> {
-        let pid = self.cluster.process(node).context("the node has just ended")?.as_raw_nonzero().to_string();
+        let pid = self
+            .cluster
+            .process(node)
+            .context("the node exited before strace could attach")?
+            .as_raw_nonzero()
+            .to_string();
         let inject = format!("inject=fdatasync,fsync,msync:{inject}");
         let mut strace = Command::new("strace");
         strace.args([
@@ -99,7 +105,7 @@ impl Nemesis {
     /// Fills the disk of one member, or the disks of all members.
     pub(crate) fn fill_disks(&mut self, all: bool) -> Result<()> {
         let nodes = self.one_or_all(all)?;
-        self.cluster.say(format!("no space on the disk of {}", names(&nodes)));
+        self.cluster.say(format!("fill the disk of {}", names(&nodes)));
         let files: Vec<_> = nodes.iter().map(|node| self.cluster.directory(*node).join("ballast")).collect();
         let (end, block) = (Instant::now() + self.between(2000, 8000), vec![7; 1 << 20]);
         // A node can remove files to free space, so the loop fills the disks repeatedly.
@@ -112,7 +118,7 @@ impl Nemesis {
             }
             self.cluster.wait(Duration::from_millis(100))?;
         }
-        files.iter().try_for_each(fs::remove_file).context("cannot make space on a disk")
+        files.iter().try_for_each(fs::remove_file).context("cannot free space on a disk")
     }
 
     /// Simulates a power cut of one member, or of all members at once. The members lose the data
@@ -120,7 +126,7 @@ impl Nemesis {
     pub(crate) fn cut_power(&mut self) -> Result<()> {
         let all = self.is_heads();
         let nodes = self.one_or_all(all)?;
-        self.cluster.say(format!("power cut of {}", names(&nodes)));
+        self.cluster.say(format!("cut the power to {}", names(&nodes)));
         self.cluster.kill(&nodes);
         nodes.iter().try_for_each(|node| self.cluster.lose_cache(*node))?;
         nodes.iter().try_for_each(|node| self.cluster.start(*node))?;
@@ -131,7 +137,7 @@ impl Nemesis {
     pub(crate) fn flip_bit(&mut self) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
         self.cluster.kill(&[node]);
-        // A node refuses to start with some kinds of damage.
+        // A node refuses to start with some kinds of corruption.
         self.cluster.may_exit = Some(node);
         let mut directory = self.cluster.directory(node).join("data");
         if directory.join(BELOW_MEMBER).exists() {
@@ -178,7 +184,7 @@ impl Nemesis {
         let leader = self.cluster.leader()?;
         for node in late.into_iter().filter(|node| *node != leader) {
             self.cluster
-                .say(format!("{} has not caught up within {CATCH_UP_LIMIT:?}: replace it", name(node)));
+                .say(format!("{} did not catch up within {CATCH_UP_LIMIT:?}; replacing it", name(node)));
             self.replace(node)?;
         }
         Ok(())

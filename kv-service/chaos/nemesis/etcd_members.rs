@@ -1,4 +1,4 @@
-//! Changes members that run as `kvd etcd`, with the calls and the order of `etcdctl`.
+//! Membership changes for nodes that run as `kvd etcd`. Sends the same requests as `etcdctl`, in the same order.
 
 use std::time::{Duration, Instant};
 
@@ -41,7 +41,9 @@ impl Nemesis {
         let began = Instant::now();
         while !self.is_voter(node) {
             if began.elapsed() > JOIN_LIMIT {
-                return self.cluster.violation(&format!("{} is no voter after {JOIN_LIMIT:?}", name(node)));
+                return self
+                    .cluster
+                    .violation(&format!("{} is still not a voter after {JOIN_LIMIT:?}", name(node)));
             }
             self.cluster.wait(Duration::from_millis(100))?;
         }
@@ -83,7 +85,7 @@ impl Nemesis {
             }
             self.cluster.wait(Duration::from_millis(500))?;
         }
-        self.cluster.violation(&format!("{what} has failed {ATTEMPTS} times"))
+        self.cluster.violation(&format!("{what} failed {ATTEMPTS} times"))
     }
 }
 

@@ -122,7 +122,7 @@ impl Nemesis {
             }
             self.cluster.wait(Duration::from_millis(500))?;
         }
-        self.cluster.violation(&format!("kvctl {} has failed {ATTEMPTS} times", arguments.join(" ")))?;
+        self.cluster.violation(&format!("kvctl {} failed {ATTEMPTS} times", arguments.join(" ")))?;
         Ok(false)
     }
 

@@ -1,4 +1,4 @@
-//! Faults of the network.
+//! Network faults: partitions, packet loss and throttled links.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,15 +23,17 @@ impl Nemesis {
     /// Partitions a member from the other nodes. Clients can still reach it.
     pub(crate) fn part(&mut self, target: Target) -> Result<()> {
         let (node, name) = self.choose(target)?;
-        self.cluster.say(format!("separate {name} from the other nodes"));
+        self.cluster.say(format!("partition {name} from the other nodes"));
         self.cluster.separate(node)?;
         self.heal_after(500, 7000)
     }
 
     pub(crate) fn part_one_way(&mut self) -> Result<()> {
         let ((node, name), receives) = (self.choose(Target::Any)?, self.is_heads());
-        self.cluster
-            .say(format!("{name} only {} the other nodes", if receives { "hears" } else { "reaches" }));
+        self.cluster.say(format!(
+            "{name} can only {} the other nodes",
+            if receives { "receive from" } else { "send to" }
+        ));
         for other in (0..NODES).filter(|other| *other != node) {
             if receives { drop_from(other, node + 1)? } else { drop_from(node, other + 1)? }
         }
@@ -66,11 +68,11 @@ impl Nemesis {
     /// while the links are still narrow.
     pub(crate) fn narrow_links(&mut self) -> Result<()> {
         let (leader, name) = self.choose(Target::Leader)?;
-        self.cluster.say(format!("narrow all links, and write {} bytes at {name}", BURST.bytes()));
+        self.cluster.say(format!("throttle all links, and write {} bytes at {name}", BURST.bytes()));
         (0..NODES).try_for_each(|node| sandbox::limit_bandwidth(node, NARROW_RATE))?;
         if self.drain_burst(leader)? {
             let members = self.cluster.members.clone();
-            self.require_service(&members, "after a burst on narrow links")?;
+            self.require_service(&members, "after a burst on throttled links")?;
         }
         (0..NODES).try_for_each(sandbox::restore_bandwidth)
     }
@@ -84,7 +86,7 @@ impl Nemesis {
         let failed = calls.iter().find(|call| !call.has_changed());
         match failed {
             Some(call) => self.cluster.violation(&format!(
-                "a backlog of {transmission:?} on narrow links did not drain within {timeout:?}\n{call}"
+                "a backlog of {transmission:?} on throttled links did not drain within {timeout:?}\n{call}"
             ))?,
             None => {
                 self.cluster.say(format!("a backlog of {transmission:?} drained in {:.1?}", began.elapsed()))

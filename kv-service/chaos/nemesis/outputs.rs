@@ -1,4 +1,4 @@
-//! Faults of the output to which a node writes its log. The node must keep serving.
+//! Faults that block a node's log output or send it to a full device. The node must keep serving.
 
 use anyhow::Result;
 
@@ -12,9 +12,9 @@ impl Nemesis {
     /// Stops reading the pipe of one member, or the pipes of all members.
     pub(crate) fn block_logs(&mut self, all: bool) -> Result<()> {
         let nodes = self.one_or_all(all)?;
-        self.cluster.say(format!("block the log of {}", names(&nodes)));
+        self.cluster.say(format!("block the log output of {}", names(&nodes)));
         nodes.iter().for_each(|node| self.cluster.outputs[*node].block());
-        self.cause_log_lines(&nodes, "while the log is blocked")?;
+        self.cause_log_lines(&nodes, "while log output is blocked")?;
         nodes.iter().for_each(|node| self.cluster.outputs[*node].unblock());
         Ok(())
     }
@@ -22,14 +22,15 @@ impl Nemesis {
     /// Runs one member, or all members, with an output that has no space.
     pub(crate) fn fill_logs(&mut self, all: bool) -> Result<()> {
         let nodes = self.one_or_all(all)?;
-        self.cluster.say(format!("no space for the log of {}", names(&nodes)));
+        self.cluster.say(format!("send the log output of {} to a full device", names(&nodes)));
         self.restart_with_output(&nodes, true)?;
-        let when = "while the log has no space";
+        let when = "while the log device is full";
         if self.require_service(&nodes, when)? && self.cause_log_lines(&nodes, when)? {
             let mut silent = nodes.clone();
             silent.retain(|node| self.cluster.metric(*node, DROPPED).unwrap_or(0) == 0);
             if !silent.is_empty() {
-                self.cluster.violation(&format!("{DROPPED} counts no line on {}", names(&silent)))?;
+                self.cluster
+                    .violation(&format!("{DROPPED} counted no dropped log lines on {}", names(&silent)))?;
             }
         }
         self.restart_with_output(&nodes, false)

@@ -48,7 +48,7 @@ impl Nemesis {
     pub(crate) fn flicker(&mut self) -> Result<()> {
         let (node, name) = self.choose(Target::Any)?;
         let (off, on) = (self.between(20, 400), self.between(5, 100));
-        self.cluster.say(format!("{name} is frozen for {off:?}, then runs for {on:?}, again and again"));
+        self.cluster.say(format!("repeatedly freeze {name} for {off:?} and resume it for {on:?}"));
         let end = Instant::now() + self.between(2000, 5000);
         while Instant::now() < end {
             self.cluster.signal(node, Signal::STOP);
@@ -66,7 +66,7 @@ impl Nemesis {
             // Partitions the leader from the other nodes, and kills another member just before the partition
             // heals.
             0 => {
-                self.cluster.say(format!("separate {name}, then kill another member"));
+                self.cluster.say(format!("partition {name}, then kill another member"));
                 self.cluster.separate(leader)?;
                 self.wait_between(800, 2500)?;
                 let next = self.other_member(leader);
@@ -77,7 +77,7 @@ impl Nemesis {
             }
             // Kills four leaders in a row, each soon after its election.
             1 => {
-                self.cluster.say(format!("kill {name}, and the three leaders after it"));
+                self.cluster.say(format!("kill {name}, and the next three leaders"));
                 for _ in 0..4 {
                     let leader = self.cluster.leader()?;
                     self.cluster.kill(&[leader]);

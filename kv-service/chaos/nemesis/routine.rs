@@ -1,4 +1,4 @@
-//! The steps of an operator who follows the manual. After each one, the cluster must be silent.
+//! Routine maintenance for `--silent`, performed as the manual describes. No step may leave an alarm behind.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -13,10 +13,11 @@ use crate::silence::{self, TARGET};
 use crate::testkit::mock_bucket::{Answer, MockBucket};
 use crate::testkit::production::User;
 
-/// The longest time between two stops or starts, in milliseconds: from one signal to all, to a person at a terminal.
+/// The maximum gap between two stops or starts, in milliseconds. The values range from signalling all nodes at once to
+/// typing each command by hand.
 const SPACINGS: [u64; 4] = [1, 100, 600, 3000];
 
-/// More than the retention, and than the lag that raises an alarm.
+/// Longer than both the backup retention and the backup lag that raises an alarm.
 const IDLE_TIME: Duration = Duration::from_secs(40);
 
 const TRIAL: &str = "KV_UPGRADE_TRIAL";
@@ -68,7 +69,7 @@ pub(crate) fn run(mut cluster: Cluster, seed: u64, time: Duration) -> Result<boo
     let mut cluster = routine.nemesis.cluster;
     cluster.finish()?;
     match cluster.violations.len() {
-        0 => println!("No violation: the cluster was silent after each of {steps} steps"),
+        0 => println!("No violation: the cluster raised no alarm after any of {steps} steps"),
         _ => println!("{}", cluster.violations.join("\n\n")),
     }
     Ok(cluster.violations.is_empty())
@@ -91,7 +92,7 @@ impl Routine {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Writes a key, checks the earlier ones, and waits for silence.
+    /// Writes a key, checks the earlier keys, and waits until no alarm is active.
     fn settle(&mut self) -> Result<()> {
         self.cluster().leader()?;
         self.require(&["put", &format!("key{}", self.keys), "value"])?;
@@ -180,7 +181,7 @@ impl Routine {
         self.nemesis.replace(node)
     }
 
-    /// Restores the newest moment on all members. The new cluster keeps the target.
+    /// Restores the latest backed-up state on all members. The new cluster keeps the same backup target.
     fn restore(&mut self) -> Result<()> {
         let members = self.members();
         self.shut_down(&members)?;
@@ -195,14 +196,14 @@ impl Routine {
 
     /// A restored cluster has the cluster version of an earlier release, which the trial holds.
     fn upgrade_on_trial(&mut self) -> Result<()> {
-        self.cluster().say("begin a trial");
+        self.cluster().say("begin a trial upgrade");
         self.cluster().programs_mut().for_each(|program| _ = program.env(TRIAL, "true"));
         self.is_on_trial = true;
         self.restore()?;
         self.settle()?;
         self.restart_one()?;
         self.settle()?;
-        self.cluster().say("finish the trial");
+        self.cluster().say("finish the trial upgrade");
         self.cluster().programs_mut().for_each(|program| _ = program.env_remove(TRIAL));
         for node in self.members() {
             self.shut_down(&[node])?;

@@ -1,4 +1,4 @@
-//! Runs the kit's cluster with kvd or etcd, and observes it through etcd's API, which both serve.
+//! Runs a cluster of kvd or etcd nodes with the test kit, and observes it through the etcd API.
 
 use std::fmt;
 use std::fs;
@@ -52,7 +52,7 @@ pub(crate) enum Network {
 pub(crate) struct Cluster {
     processes: Processes,
     connectors: Connectors,
-    /// Waiting for the end of these nodes would stall the clients, so they stay until the cluster ends.
+    /// Killed nodes are reaped only when the cluster is dropped, because waiting for them would stall the clients.
     killed: Vec<Node>,
 }
 
@@ -144,10 +144,10 @@ impl Cluster {
 
     pub(crate) fn pid(&self, address: &str) -> Result<u32> {
         let pid = self.processes.nodes.iter().find(|node| node.client == address).map(Node::pid);
-        pid.with_context(|| format!("no node runs at {address}"))
+        pid.with_context(|| format!("no node is running at {address}"))
     }
 
-    /// The processor time of all nodes since their start.
+    /// The CPU time of all nodes since their start.
     pub(crate) fn cpu(&self) -> Result<Duration> {
         self.addresses().map(|address| cpu::of_process(self.pid(address)?)).sum()
     }
@@ -163,7 +163,7 @@ impl Cluster {
                 anyhow::Ok(())
             };
             let read = timeout(ELECTION_LIMIT, read).await;
-            read.with_context(|| format!("{address} serves no linearizable get for {ELECTION_LIMIT:?}"))??;
+            read.with_context(|| format!("{address} served no linearizable get within {ELECTION_LIMIT:?}"))??;
         }
         let began = Instant::now();
         while began.elapsed() < IDLE_LIMIT {

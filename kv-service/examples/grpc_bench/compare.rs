@@ -29,7 +29,7 @@ use crate::cpu;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The program etcd [default: measure only kvd]
+    /// The etcd binary [default: measure only kvd]
     #[arg(long, value_name = "FILE")]
     etcd: Option<PathBuf>,
     /// The loads to measure [default: all]
@@ -47,7 +47,7 @@ pub(crate) struct Args {
     /// Write the chart to this file as SVG
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
-    /// Print lines of JSON instead of tables
+    /// Print JSON lines instead of tables
     #[arg(long)]
     json: bool,
 }
@@ -119,7 +119,7 @@ async fn measure(cluster: &Cluster, load: Load, duration: Duration, noise: Optio
     let nodes: Vec<_> = load.nodes(cluster, &roles).iter().map(|address| cluster.endpoint(address)).collect();
     let started = timeout(PATIENCE, load.start(&nodes, duration)).await;
     let (window, clients) =
-        started.with_context(|| format!("the load is not ready after {PATIENCE:?}"))??;
+        started.with_context(|| format!("the load generator did not start within {PATIENCE:?}"))??;
     let noise = noise.map(|runtime| Noise::start(runtime, &nodes[0], window));
     sleep_until(window.from).await;
     let before = read_cpu()?;

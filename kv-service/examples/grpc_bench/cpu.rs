@@ -1,4 +1,4 @@
-//! Reads the processor time of the nodes from `/proc`.
+//! Reads the CPU time of the nodes from `/proc`.
 
 use std::fs;
 use std::time::Duration;
@@ -20,6 +20,6 @@ fn read(path: &str) -> Result<Duration> {
     // The name can contain spaces. The user time and the system time are the fields 12 and 13 after it.
     let (_, fields) = text.rsplit_once(')').with_context(|| format!("{path} has no name in parentheses"))?;
     let ticks: Result<u64, _> = fields.split_whitespace().skip(11).take(2).map(str::parse::<u64>).sum();
-    let ticks = ticks.with_context(|| format!("{path} has no processor times"))?;
+    let ticks = ticks.with_context(|| format!("{path} has no CPU times"))?;
     Ok(Duration::from_micros(ticks * 1_000_000 / rustix::param::clock_ticks_per_second()))
 }

@@ -1,7 +1,7 @@
 //! Renews many leases through a follower, kills the leader, and counts the leases that are left.
 //!
 //! The streams follow the rules of etcd's Go client. Twice a second, a stream renews each lease whose last
-//! answer is older than a third of the time to live. So it repeats unanswered renewals. A stream requires a
+//! answer is older than a third of the TTL. So it repeats unanswered renewals. A stream requires a
 //! leader, and opens again half a second after an error.
 
 use std::ops::Range;
@@ -33,7 +33,7 @@ const GRANTERS: usize = 50;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Number of leases, each with a time to live of 10 s
+    /// Number of leases, each with a TTL of 10 s
     #[arg(long, default_value_t = 100_000, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     leases: usize,
     /// Number of keep-alive streams, each on its own connection
@@ -70,7 +70,7 @@ pub(crate) async fn run(args: &Args, kvd: &Program, directory: &Path) -> Result<
     let (follower, confirmed) = (first.follower, vec![None; args.leases]);
     let clients = Shared(Arc::new(Mutex::new(Clients { follower, confirmed, ..Clients::default() })));
     let share = |stream| args.leases * stream / args.streams..args.leases * (stream + 1) / args.streams;
-    // The streams start first, because the grants can take longer than the time to live.
+    // The streams start first, because the grants can take longer than the TTL.
     let _streams: JoinSet<_> = (0..args.streams).map(|at| keep_alive(clients.clone(), share(at))).collect();
     let began = Instant::now();
     grant(&clients, &first.leader, (0..args.streams).map(share)).await?;
@@ -103,7 +103,10 @@ pub(crate) async fn run(args: &Args, kvd: &Program, directory: &Path) -> Result<
     println!("stream errors: {}; terms begun: {}", clients.stream_errors, last.term - first.term);
     println!("alive after {} s: {alive} of {}", args.seconds, args.leases);
     ensure!(alive == args.leases, "{alive} leases are alive, expected {}", args.leases);
-    ensure!(gap < TTL, "a lease had no answer for {gap:.1?}, and etcd's clients give it up after {TTL:?}");
+    ensure!(
+        gap < TTL,
+        "a lease renewal got no response for {gap:.1?}; etcd clients abandon the lease after {TTL:?}"
+    );
     Ok(())
 }
 
@@ -132,7 +135,7 @@ async fn grant(clients: &Shared, address: &str, shares: impl Iterator<Item = Ran
 async fn keep_alive(clients: Shared, leases: Range<usize>) {
     loop {
         if let Err(error) = run_stream(&clients, &leases).await {
-            eprintln!("a stream has ended: {error:#}");
+            eprintln!("a keep-alive stream failed: {error:#}");
             clients.lock().stream_errors += 1;
             sleep(TICK).await;
         }
@@ -159,7 +162,7 @@ async fn run_stream(clients: &Shared, leases: &Range<usize>) -> Result<()> {
                 }
             }
             answer = stream.next() => {
-                let answer = answer?.context("the node has closed the stream")?;
+                let answer = answer?.context("the node closed the stream")?;
                 clients.lock().note(&answer)?;
             }
         }
@@ -188,7 +191,7 @@ impl Clients {
     fn note(&mut self, answer: &LeaseKeepAliveResponse) -> Result<()> {
         let confirmed = usize::try_from(answer.id - 1).ok().and_then(|lease| self.confirmed.get_mut(lease));
         let confirmed =
-            confirmed.with_context(|| format!("an answer names the unknown lease {}", answer.id))?;
+            confirmed.with_context(|| format!("a response refers to the unknown lease {}", answer.id))?;
         let now = Instant::now();
         self.longest_gap = self.longest_gap.max(now - confirmed.unwrap_or(now));
         *confirmed = (answer.ttl > 0).then_some(now);

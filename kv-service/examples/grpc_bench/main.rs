@@ -1,4 +1,4 @@
-//! Benchmarks that call the nodes over gRPC, as the clients of etcd do.
+//! Benchmarks that call the nodes over gRPC, as etcd clients do.
 //!
 //! Each benchmark starts its own clusters of three processes, with their data in the temporary directory.
 //! docs/performance.md has the commands and the results.
@@ -39,7 +39,7 @@ enum Benchmark {
     Compare(compare::Args),
     /// Renew many leases through a follower and kill the leader; exit with 1 if a lease is lost
     Leases(leases::Args),
-    /// Measure the longest turn of the node's loop with many keys, leases or watches
+    /// Measure the longest iteration of the node's event loop with many keys, leases or watches
     Turns(turns::Args),
 }
 
@@ -62,11 +62,10 @@ fn main() -> Result<()> {
             Benchmark::Turns(args) => turns::run(&args, &kvd, directory.path(), second.handle()).await,
         }
     });
-    result
-        .with_context(|| format!("the benchmark has failed; the logs are in {}", directory.keep().display()))
+    result.with_context(|| format!("the benchmark failed; the logs are in {}", directory.keep().display()))
 }
 
 fn runtime(name: &str, threads: usize) -> Result<Runtime> {
     let runtime = Builder::new_multi_thread().worker_threads(threads).thread_name(name).enable_all().build();
-    runtime.context("cannot start the threads of the clients")
+    runtime.context("cannot start the client threads")
 }

@@ -1,4 +1,5 @@
-//! Measures the longest turn of the node's loop, and the waits of other clients, during large events.
+//! Measures how long an expensive operation, such as a large delete, blocks a node. Reports the longest *turn* (one
+//! iteration of the node's event loop) and the worst latency that other clients saw.
 
 mod events;
 mod metrics;

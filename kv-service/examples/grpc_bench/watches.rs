@@ -43,8 +43,8 @@ impl Watches {
 
     pub(crate) async fn next(&mut self) -> Result<WatchResponse> {
         let ((), message) = self.0.next().await?;
-        let answer = WatchResponse::decode(message.context("the node has ended a stream of watches")?)?;
-        ensure!(!answer.canceled, "the node has cancelled a watch: {}", answer.cancel_reason);
+        let answer = WatchResponse::decode(message.context("the node closed a watch stream")?)?;
+        ensure!(!answer.canceled, "the node cancelled a watch: {}", answer.cancel_reason);
         Ok(answer)
     }
 }

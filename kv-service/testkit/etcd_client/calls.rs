@@ -1,4 +1,4 @@
-//! The calls for transactions, leases and locks.
+//! The transaction, lease and lock requests of the etcd test client.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl Attempt<'_> {
         stream.call.send(request);
         stream.call.end();
         let answer = stream.next(Instant::now() + self.patience).await;
-        assert!(!matches!(answer, Err(Failure::Ended)), "{path} has neither an error nor an answer");
+        assert!(!matches!(answer, Err(Failure::Ended)), "{path} returned neither an error nor a response");
         answer?.ok_or(Failure::Timeout)
     }
 

@@ -12,11 +12,11 @@ use super::{Endpoint, Failure, Stream};
 pub(crate) struct Watch {
     /// The request with which the watch resumes.
     pub(crate) request: WatchCreateRequest,
-    /// The first revision whose events the client has not got.
+    /// The first revision whose events the client has not received.
     pub(crate) position: i64,
     /// A number for the caller's own use.
     pub(crate) tag: u64,
-    /// Whether the watch has started after the revision of its node.
+    /// Whether the watch started at a revision that its node had not reached.
     pub(crate) is_current: bool,
     pub(crate) is_cancelled: bool,
 }

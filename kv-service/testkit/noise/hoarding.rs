@@ -1,7 +1,7 @@
-//! The behaviours that take the memory and the connections of a node.
+//! Abusive client traffic that ties up a node's memory and connections.
 //!
-//! Each method returns when it has sent everything, when the node accepts no more, or at the time limit. The
-//! node keeps the burden until the caller drops the [`Noise`].
+//! Each method returns when it has sent everything, when the node accepts no more, or on timeout. The resources stay in
+//! use until the caller drops the [`Noise`].
 
 use std::io;
 use std::iter::repeat_n;

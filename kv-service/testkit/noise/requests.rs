@@ -1,4 +1,4 @@
-//! The requests of the careless client, and their encodings in the three protocols.
+//! The misbehaving client's requests, encoded for gRPC, the JSON gateway and the native protocol.
 
 use bytes::{Buf, Bytes};
 use kv_client::FRAME_LIMITS;
@@ -15,7 +15,7 @@ use crate::testkit::requests::{get, key};
 /// The key of the value with [`LARGE_BYTES`].
 pub(crate) const LARGE: &str = "noise/large";
 pub(crate) const LARGE_BYTES: usize = 1_000_000;
-/// The key that the careless transactions set.
+/// The key that the misbehaving client's transactions set.
 pub(crate) const SMALL: &str = "noise/small";
 
 /// Returns a key after all numbered keys of `prefix`.

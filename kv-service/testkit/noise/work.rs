@@ -1,4 +1,4 @@
-//! The behaviours that take the processor time of a node, and the writes that prepare them.
+//! Abusive client requests that consume a node's CPU time, and the writes that set up their data.
 
 use std::io;
 use std::iter::{once, repeat_n};

@@ -1,4 +1,4 @@
-//! Turns the checks and the seeds of a parser into a program of libFuzzer.
+//! Builds a libFuzzer target from a parser's check function and seed inputs.
 
 use std::path::Path;
 use std::{env, fs};
@@ -19,7 +19,7 @@ pub fn write_seeds(check: fn(&[u8]) -> bool, seeds: fn() -> Vec<Vec<u8>>) {
     for (number, seed) in seeds().iter().enumerate() {
         fs::write(Path::new(&corpus).join(format!("seed-{number}")), seed).expect("the corpus is writable");
         if !check(seed) {
-            eprintln!("warning: the parser refuses seed-{number}");
+            eprintln!("warning: the parser rejected seed-{number}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Three nodes of the crate `openraft`.
+//! A three-node benchmark cluster built on `openraft`.
 
 mod network;
 mod stores;

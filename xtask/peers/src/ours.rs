@@ -1,4 +1,4 @@
-//! The clusters of this library.
+//! Benchmark clusters built on this workspace's crates, one for each API layer.
 
 mod nodes;
 mod parts;

@@ -1,4 +1,4 @@
-//! The clusters of the crate `raft`.
+//! Benchmark clusters built on the `raft` crate (TiKV's raft-rs).
 
 mod member;
 mod nodes;

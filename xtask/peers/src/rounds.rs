@@ -1,4 +1,4 @@
-//! Measures three cores in one thread, without a runtime.
+//! Benchmarks the consensus logic alone: three Raft nodes in one thread, without an async runtime.
 //!
 //! Each round proposes a batch of commands to the leader, and ends when no message is in transit.
 

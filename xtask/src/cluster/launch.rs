@@ -27,7 +27,7 @@ pub(crate) struct Launch<'a> {
 /// The condition that a launch waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Goal {
-    /// Every node answers and one leads.
+    /// Every node responds, and there is a leader.
     Leader,
     /// The node at this index of `Cluster::nodes` answers status requests.
     Answer(usize),
@@ -93,7 +93,7 @@ impl<'a> Launch<'a> {
                 },
             };
             if Instant::now() >= self.end {
-                let why = format!("after {} s: {}", LIMIT.as_secs(), failure.why);
+                let why = format!("timed out after {} s: {}", LIMIT.as_secs(), failure.why);
                 return Err(Failure { why, ..failure });
             }
             thread::sleep(POLL);
@@ -113,7 +113,7 @@ impl<'a> Launch<'a> {
         match needed.into_iter().find(|&position| !self.cluster.nodes[position].is_running()) {
             None => Ok(()),
             Some(position) => {
-                let why = format!("{} was running and has ended", self.cluster.nodes[position].name);
+                let why = format!("{} exited unexpectedly", self.cluster.nodes[position].name);
                 Err(Failure { why, positions: vec![position] })
             }
         }
@@ -124,7 +124,7 @@ impl<'a> Launch<'a> {
         for position in goal.positions(self.cluster) {
             let node = &self.cluster.nodes[position];
             if let Some(taken) = node.taken_ports().first() {
-                let why = format!("another process answers at the address of {}: {taken}", node.name);
+                let why = format!("another process is listening at the address of {}: {taken}", node.name);
                 return Err(Failure { why, positions: vec![position] });
             }
         }
@@ -156,12 +156,12 @@ impl<'a> Launch<'a> {
     fn explain(&self, position: usize) {
         let node = &self.cluster.nodes[position];
         for taken in node.taken_ports() {
-            eprintln!("  {taken}: stop it, or choose other ports with --base-port");
+            eprintln!("  {taken}: stop that process, or choose other ports with --base-port");
         }
         let started = self.started.iter().find(|started| started.position == position);
         let lines = node.last_log_lines(started.map_or(0, |started| started.log_start), LOG_LINES);
         if lines.is_empty() {
-            eprintln!("  its log {} is empty", command::shown(&node.log_file));
+            eprintln!("  the log {} is empty", command::shown(&node.log_file));
             return;
         }
         eprintln!("  the last lines of {}:", command::shown(&node.log_file));
@@ -191,8 +191,10 @@ impl Goal {
             return Some(Failure { why: reasons.join("; "), positions: silent });
         }
         let leaderless = self == Self::Leader && status.leader().is_none();
-        leaderless
-            .then(|| Failure { why: "every node answers, but none leads".to_owned(), positions: needed })
+        leaderless.then(|| Failure {
+            why: "all nodes are up, but no leader was elected".to_owned(),
+            positions: needed,
+        })
     }
 }
 
@@ -203,5 +205,5 @@ fn no_answer(cluster: &Cluster, status: &ClusterStatus, position: usize) -> Stri
         return format!("{0} is frozen: resume it with cargo xtask cont {0}", node.name);
     }
     let error = status.of(&node.client_address).and_then(|answer| answer.error.as_deref());
-    format!("{} does not answer: {}", node.name, error.unwrap_or("kvctl gives no reason"))
+    format!("{} is not responding: {}", node.name, error.unwrap_or("kvctl gave no reason"))
 }

@@ -93,7 +93,7 @@ impl Node {
         let log = open.with_context(|| format!("cannot write {}", self.log_file.display()))?;
         let log_start = log.metadata().map_or(0, |metadata| metadata.len());
         command::echo(&command);
-        let output = log.try_clone().context("cannot share the log file")?;
+        let output = log.try_clone().context("cannot duplicate the log file's descriptor")?;
         command.stdin(Stdio::null()).stdout(output).stderr(log).process_group(0);
         let child =
             command.spawn().with_context(|| format!("cannot start {}", command.get_program().display()))?;
@@ -118,7 +118,7 @@ impl Node {
                 Listener::None => None,
                 Listener::Known(holder) if Some(holder.pid) == own => None,
                 Listener::Known(holder) => Some(format!("port {port} is used by {holder}")),
-                Listener::Hidden => Some(format!("port {port} is used by a process of another user")),
+                Listener::Hidden => Some(format!("port {port} is used by another user's process")),
             }
         };
         [&self.client_address, &self.peer_address].into_iter().filter_map(taken).collect()

@@ -1,7 +1,8 @@
 //! `api`: checks that the public API of the library crates still contains the API of the last release.
 //!
-//! `rustdoc` reads the crates, `exports` finds the paths of their items, and `facts` describes each item with
-//! the text of `signatures`. `listing` compares these facts with the files in `xtask/api`.
+//! `rustdoc` loads each crate's rustdoc JSON, and `exports` finds the public paths of its items. `facts` describes each
+//! item in lines of text, using `signatures` to format types. `listing` compares these lines with the released API in
+//! `xtask/api`.
 
 mod exports;
 mod facts;
@@ -67,7 +68,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             listing.record(&facts)?;
         }
     }
-    eprintln!("api: {} crates have everything that {} lists", names.len(), shown(&directory));
+    eprintln!("api: {} crates still provide the API listed in {}", names.len(), shown(&directory));
     Ok(ExitCode::SUCCESS)
 }
 

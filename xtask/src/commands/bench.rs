@@ -166,7 +166,7 @@ impl Counters {
         for node in &cluster.nodes {
             let time = node.running().and_then(|process| process.cpu_time());
             cpu += time.with_context(|| {
-                format!("{} does not run: start it with cargo xtask restart {}", node.name, node.name)
+                format!("{} is not running: start it with cargo xtask restart {}", node.name, node.name)
             })?;
         }
         let status = cluster.kvctl().status(STATUS_TIMEOUT)?;
@@ -226,7 +226,7 @@ fn print(report: &Report) {
     ];
     println!("{}\n", columns(header, report.measurements.iter().map(Measurement::row)));
     println!(
-        "{} nodes, values of {} bytes; ENTRIES/SYNC is of the leader, CPU of all nodes",
+        "{} nodes, values of {} bytes; ENTRIES/SYNC is measured on the leader, CPU on all nodes",
         report.nodes, VALUE_BYTES
     );
     println!("machine: {}", report.machine);

@@ -30,7 +30,7 @@ pub(crate) struct Args {
     /// Write the table to this file, in Markdown
     #[arg(long, value_name = "FILE", conflicts_with_all = ["quick", "only"])]
     table: Option<PathBuf>,
-    /// Begin with the seeds that noticed the bugs when docs/seeded-bugs.md was made
+    /// Try the seeds recorded in docs/seeded-bugs.md first
     #[arg(long)]
     quick: bool,
     /// Plant the bugs of kv-service and raft-net instead, and simulate whole nodes
@@ -86,7 +86,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let results = results.into_iter().collect::<Result<Vec<_>>>()?;
     let stale = results.iter().filter(|result| result.needed_search).count();
     if args.quick && stale > 0 {
-        println!("{stale} bugs needed a search: update their seeds with cargo xtask bugs --table {TABLE}");
+        println!(
+            "{stale} bugs were missed by their recorded seeds: update the seeds with cargo xtask bugs --table {TABLE}"
+        );
     }
     let missed: Vec<_> = results.iter().filter(|result| !result.is_noticed()).collect();
     if args.service {
@@ -98,7 +100,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     for BugResult { planted: Planted { bug, .. }, noticed, .. } in &missed {
         let by = if noticed.is_some() { "exploration" } else { "the simulator" };
-        println!("{}: not noticed by {by}. {}", bug.name, bug.rule);
+        println!("{}: not detected by {by}. {}", bug.name, bug.rule);
     }
     let noticed = results.len() - missed.len();
     println!("{noticed} of {} seeded bugs noticed, {:.0} s", results.len(), began.elapsed().as_secs_f64());

@@ -1,6 +1,7 @@
-//! `campaign`: runs the checks that are too long for each change, and then searches for faults with fresh seeds.
+//! `campaign`: runs the checks that are too slow to run on every change, then searches for bugs with fresh random
+//! seeds.
 //!
-//! Each step is another command, which a developer can repeat as printed. A failed step does not stop the others.
+//! Each step prints its commands, so that a developer can repeat them. A failed step does not stop the others.
 
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use crate::{command, workspace};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Time of all searches together. The builds and the other steps are extra
+    /// Total time for the random searches, excluding builds and the other steps
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
     minutes: u32,
     /// First seed of the searches [default: a random number]
@@ -44,9 +45,9 @@ enum Step {
     Conformance,
     /// The images, in real containers
     Images,
-    /// The files of a release, outside the repository
+    /// The release artifacts, installed outside the repository
     Installation,
-    /// Limits of memory that the kernel enforces
+    /// Clusters under cgroup memory limits
     Memory,
     /// Undoing a namespace deletion under a real Kubernetes control plane
     Undo,

@@ -1,5 +1,4 @@
-//! `test clients`: installs real clients of etcd, and runs each of them against its own cluster of three
-//! nodes. Several clients run at once.
+//! `test clients`: installs real etcd clients, and runs them in parallel, each against its own three-node cluster.
 //!
 //! `xtask/clients` contains a script for each client. The installed programs, the output of the
 //! scripts and the clusters are in the directory `clients` of the target directory.
@@ -256,7 +255,7 @@ impl Worker<'_> {
         let name = client.name;
         let log = self.dir.join(format!("{name}.log"));
         let output = File::create(&log).with_context(|| format!("cannot write {}", log.display()))?;
-        let errors = output.try_clone().context("cannot share the log file")?;
+        let errors = output.try_clone().context("cannot duplicate the log file's descriptor")?;
         let begin = Instant::now();
         let seconds = end.saturating_duration_since(begin).as_secs().max(1);
         let mut command = Command::new("timeout");
@@ -267,7 +266,7 @@ impl Worker<'_> {
             command.arg(client.program);
         }
         command.args(options).envs(self.variables(client)?).stdout(output).stderr(errors);
-        let status = command.status().context("cannot start timeout")?;
+        let status = command.status().context("cannot start the `timeout` command")?;
         let text = fs::read(&log).with_context(|| format!("cannot read {}", log.display()))?;
         let text = String::from_utf8_lossy(&text);
         if status.code() == Some(EXIT_SKIPPED) {

@@ -33,9 +33,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let dir = shown(lock.dir());
     if args.wipe {
         lock.wipe(&cluster)?;
-        println!("The cluster is stopped, and its data in {dir} is removed.");
+        println!("Stopped the cluster and removed its data from {dir}.");
     } else {
-        println!("The cluster is stopped. Its data remains in {dir}.");
+        println!("Stopped the cluster. Its data remains in {dir}.");
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -18,7 +18,7 @@ use crate::{build, command};
 const DEFAULT_NODES: u16 = 3;
 const DEFAULT_BASE_PORT: u16 = 7101;
 const MAX_NODES: u16 = 9;
-/// The default profile, which is made for a short build.
+/// The default cargo profile, tuned for compile time.
 const QUICK: &str = "quick";
 
 #[derive(Debug, clap::Args)]
@@ -33,8 +33,8 @@ pub(crate) struct Args {
     base_port: Option<u16>,
     #[command(flatten)]
     location: Location,
-    /// Build with all optimisations, for measurements. The build takes several times as long. Restarts the nodes
-    /// of a cluster that runs another build
+    /// Use an optimised build, for benchmarks. Compiling takes several times as long. Restarts the nodes if they are
+    /// running another build
     #[arg(long, conflicts_with_all = ["debug", "bin_dir"])]
     release: bool,
     /// Build with debug information
@@ -72,15 +72,15 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
 }
 
-/// Makes a cluster that runs the default build run the optimised one. Measurements call this function first.
+/// Restarts the cluster with the release build if it is running the default build. Benchmarks call this first.
 pub(crate) fn optimise(location: &Location) -> Result<()> {
     let cluster = location.cluster()?;
     if is_quick(&cluster) && cluster.any_running() {
-        eprintln!("the cluster runs a build without optimisation; switching to the release build");
+        eprintln!("the cluster is running an unoptimised build; restarting it with the release build");
         let location = Location::at(&location.path()?);
         let args =
             Args { nodes: None, base_port: None, location, release: true, debug: false, bin_dir: None };
-        ensure!(run(&args)? == ExitCode::SUCCESS, "the cluster does not start with the release build");
+        ensure!(run(&args)? == ExitCode::SUCCESS, "the cluster failed to start with the release build");
     }
     Ok(())
 }
@@ -147,14 +147,14 @@ fn bring_up(launch: &mut Launch<'_>, lock: &Lock) -> Result<ClusterStatus, Failu
     for position in 0..launch.cluster().nodes.len() {
         let node = &launch.cluster().nodes[position];
         if node.is_running() {
-            eprintln!("{} already runs", node.name);
+            eprintln!("{} is already running", node.name);
         } else {
             launch.start(position)?;
         }
     }
-    eprintln!("waiting until every node answers and one of them leads");
+    eprintln!("waiting for the nodes to start and elect a leader");
     launch.wait(Goal::Leader)?;
-    eprintln!("the cluster has a leader after {:.2} s", begin.elapsed().as_secs_f64());
+    eprintln!("leader elected after {:.2} s", begin.elapsed().as_secs_f64());
     let cluster = launch.cluster();
     smoke_test(cluster)?;
     cluster.served = true;
@@ -187,11 +187,11 @@ fn print_overview(cluster: &Cluster, status: &ClusterStatus, location: &Location
     println!("{}\n\nNext:", render(cluster, Some(status)));
     let lines = [
         (format!("eval \"$(cargo xtask env{flag})\""), "sets KV_ENDPOINTS and PATH in this shell"),
-        ("kvctl put hello world".to_owned(), "returns when a majority has it on disk"),
-        ("kvctl get hello".to_owned(), "a linearizable read"),
+        ("kvctl put hello world".to_owned(), "returns once the write is on disk on a majority of nodes"),
+        ("kvctl get hello".to_owned(), "reads the key back (linearizable)"),
         ("kvctl status".to_owned(), "shows the status of every node"),
         (format!("cargo xtask kill {name}{flag}"), "kills the leader; another node takes over"),
-        (format!("cargo xtask restart {name}{flag}"), "starts it again; it catches up"),
+        (format!("cargo xtask restart {name}{flag}"), "restarts the killed node, which then catches up"),
         (format!("cargo xtask cluster-down{flag}"), "stops the cluster; --wipe also removes its data"),
     ];
     let width = lines.iter().map(|(line, _)| line.len()).max().unwrap_or(0);
@@ -200,7 +200,7 @@ fn print_overview(cluster: &Cluster, status: &ClusterStatus, location: &Location
     }
     if is_quick(cluster) {
         println!(
-            "\nThis build is not optimised. Before you measure it, run cargo xtask cluster-up --release{flag}"
+            "\nThis build is not optimised. Before benchmarking, run cargo xtask cluster-up --release{flag}"
         );
     }
 }

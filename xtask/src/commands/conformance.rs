@@ -12,8 +12,8 @@ use anyhow::{Context, Result, ensure};
 use crate::skips::Skips;
 use crate::{command, parallel, workspace};
 
-/// The packages below `pkg/storage`, each with the end of the names of its files whose tests run. The other tests of
-/// the cacher use mocks instead of a server.
+/// The packages below `pkg/storage`, each with the file name suffix that selects its tests. The cacher's other tests
+/// use mocks instead of a server.
 const SUITES: [(&str, &str); 2] = [("etcd3", "_test.go"), ("cacher", "/cacher_test.go")];
 const TEST_LIMIT: &str = "10m";
 
@@ -48,10 +48,7 @@ pub(crate) fn run(bin_dir: &Path) -> Result<ExitCode> {
         let (passed, skipped) = (count(Outcome::Passed), count(Outcome::Skipped));
         println!("{package}: {passed} of {} tests passed, and {skipped} skipped themselves", names.len());
         for (name, _) in names.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == Outcome::Skipped) {
-            skips.add(
-                &format!("{package}-{name}"),
-                "the test of Kubernetes skips itself, and its log says why",
-            );
+            skips.add(&format!("{package}-{name}"), "the Kubernetes test skipped itself; see its log");
         }
         let failures = names.iter().zip(&outcomes).filter(|(_, outcome)| **outcome == Outcome::Failed);
         failed.extend(failures.map(|(name, _)| format!("{package}-{name}")));
@@ -106,7 +103,7 @@ fn read(file: &Path) -> Result<String> {
     fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// Returns the files of a directory whose paths have this end.
+/// Returns the files of a directory whose paths have this suffix.
 fn files_in(directory: &Path, end: &str) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?;
     let paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;

@@ -29,11 +29,14 @@ pub(crate) fn run() -> Result<ExitCode> {
         directory.install(name, &names)?;
     }
     put_and_get(&directory.0)?;
-    println!("packages: {} crates are verified; kvd and kvctl from them serve a put and a get", names.len());
+    println!(
+        "packages: verified {} crates; the installed kvd and kvctl completed a put and a get",
+        names.len()
+    );
     Ok(ExitCode::SUCCESS)
 }
 
-/// A directory in the temporary directory, so that no setting of this repository applies. Dropping it removes the directory.
+/// A temporary directory outside the repository, whose cargo settings must not apply. Removed on drop.
 struct Directory(TemporaryDirectory);
 
 impl Directory {
@@ -66,7 +69,7 @@ impl Directory {
             }
             writeln!(config, "{name} = {{ path = \"{name}-{VERSION}\" }}")?;
         }
-        fs::write(self.0.join(".cargo/config.toml"), config).context("cannot write cargo's settings")
+        fs::write(self.0.join(".cargo/config.toml"), config).context("cannot write .cargo/config.toml")
     }
 
     fn install(&self, name: &str, names: &[&str]) -> Result<()> {

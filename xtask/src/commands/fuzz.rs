@@ -105,7 +105,7 @@ fn fuzz(program: &Path, directory: &Path, seconds: NonZeroU32, seed: u32) -> Res
         None => command::typed(&fuzzer),
     };
     eprintln!(
-        "error: the target has failed ({status}); see {}. To repeat it, run:\n{repeat}",
+        "error: the fuzz target failed ({status}); see {}. To reproduce the failure, run:\n{repeat}",
         command::shown(&log)
     );
     Ok(false)

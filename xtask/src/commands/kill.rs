@@ -17,7 +17,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let (lock, mut cluster) = args.location.change()?;
     let position = cluster.position(&args.node)?;
-    let Some(process) = cluster.nodes[position].running() else { bail!("{} does not run", args.node) };
+    let Some(process) = cluster.nodes[position].running() else { bail!("{} is not running", args.node) };
     process.kill()?;
     cluster.nodes[position].process = None;
     cluster.save(&lock)?;

@@ -112,7 +112,7 @@ fn share_a_port(dependencies: &str) -> Result<()> {
     fs::copy(root.join("kv-service/examples/shared_port.rs"), example.dir.join("src/main.rs"))?;
     let output = command::output(&mut example.cargo(["run"]))?;
     let has_survived = output.contains("from a snapshot: 5") && output.contains("write again: 7");
-    ensure!(has_survived, "the example shared_port prints {output}");
+    ensure!(has_survived, "the example shared_port printed unexpected output: {output}");
     Ok(())
 }
 
@@ -124,14 +124,17 @@ fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
     let mut replicas = (0..3).map(start).collect::<Result<Vec<_>>>()?;
     replicas[0].expect("pay bob 7", "Ok(Some(7))")?;
     let leads = replicas.iter_mut().map(|replica| replica.ask("leads")).collect::<Result<Vec<_>>>()?;
-    let at = leads.iter().position(|leads| leads == "Ok(true)").context("no replica leads")?;
+    let at = leads.iter().position(|leads| leads == "Ok(true)").context("no replica is the leader")?;
     let mut leader = Some(replicas.remove(at));
-    // The leader dies while the program works on one half of the payments. The other half certainly comes later.
+    // The leader is killed during the first half of the payments. The second half is sent only afterwards.
     let half = "pay ann 1\n".repeat(PAYMENTS as usize / 2);
     replicas[0].send(&half)?;
     for balance in 1..=PAYMENTS {
         let answer = replicas[0].answer()?;
-        ensure!(answer == format!("Ok(Some({balance}))"), "payment {balance} has the answer {answer}");
+        ensure!(
+            answer == format!("Ok(Some({balance}))"),
+            "payment {balance} returned an unexpected result: {answer}"
+        );
         if balance == PAYMENTS / 10 {
             drop(leader.take());
             replicas[0].send(&half)?;
@@ -140,7 +143,7 @@ fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
     replicas.push(start(3)?);
     replicas[1].expect(&format!("add {}", addresses[3]), "Ok(())")?;
     replicas[0].expect(&format!("remove {}", addresses[at]), "Ok(())")?;
-    // Two of three members remain, so the answer needs the new one.
+    // Two of three members remain, so the quorum needs the new member.
     drop(replicas.remove(0));
     replicas[1].expect("show", &format!("Ok(Bank({{\"ann\": {PAYMENTS}, \"bob\": 7}}))"))
 }
@@ -151,7 +154,9 @@ fn extended(program: &str, guide: &str) -> Result<String> {
     for (label, before) in
         [("rust in the match", "            _ => "), ("rust before the start", "    let started = ")]
     {
-        let at = program.find(before).with_context(|| format!("the program has no place for `{label}`"))?;
+        let at = program
+            .find(before)
+            .with_context(|| format!("the program has no insertion point for `{label}`"))?;
         program.insert_str(at, &blocks(guide, label).concat());
     }
     Ok(program)
@@ -200,7 +205,7 @@ fn continue_after_disasters(bank: &Crate) -> Result<()> {
     let mut replicas = start_all()?;
     replicas[0].expect("pay ann 7", "Ok(Some(7))")?;
     let saved = replicas[1].ask(&format!("backup {}", backup.display()))?;
-    ensure!(saved.starts_with("Ok("), "the backup is not saved: {saved}");
+    ensure!(saved.starts_with("Ok("), "cannot save the backup: {saved}");
     let (restore, recover) = (("RESTORE", backup.as_path()), ("RECOVER", Path::new("yes")));
     for (variable, survivors, balance) in [(restore, 0, 8), (recover, 1, 9)] {
         replicas.clear();
@@ -240,7 +245,10 @@ fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
         for count in 0..share {
             balance += 1;
             let answer = replicas[payer].answer()?;
-            ensure!(answer == format!("Ok(Some({balance}))"), "payment {balance} has the answer {answer}");
+            ensure!(
+                answer == format!("Ok(Some({balance}))"),
+                "payment {balance} returned an unexpected result: {answer}"
+            );
             if count == share / 10 {
                 drop(replicas.remove(at));
                 replicas.insert(at, start(&new, at)?);
@@ -264,7 +272,7 @@ fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
     let refusal = String::from_utf8_lossy(&refusal.stderr);
     ensure!(
         refusal.contains("the program has version 1"),
-        "the old program does not refuse to start: {refusal}"
+        "the old program did not refuse to start: {refusal}"
     );
     Ok(())
 }
@@ -290,7 +298,7 @@ impl Replica {
         let pid = child.id();
         let peak_memory = thread::spawn(move || sample_peak_memory(pid));
         let (output, (sender, answers)) =
-            (child.stdout.take().context("the program has no output")?, channel());
+            (child.stdout.take().context("the program's stdout is not piped")?, channel());
         thread::spawn(move || {
             BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| sender.send(line))
         });
@@ -298,11 +306,17 @@ impl Replica {
     }
 
     fn send(&mut self, lines: &str) -> Result<()> {
-        Ok(self.child.0.stdin.as_mut().context("the program has no input")?.write_all(lines.as_bytes())?)
+        Ok(self
+            .child
+            .0
+            .stdin
+            .as_mut()
+            .context("the program's stdin is not piped")?
+            .write_all(lines.as_bytes())?)
     }
 
     fn answer(&self) -> Result<String> {
-        self.answers.recv_timeout(ANSWER_TIMEOUT).context("the program does not answer")
+        self.answers.recv_timeout(ANSWER_TIMEOUT).context("the program did not respond")
     }
 
     fn ask(&mut self, line: &str) -> Result<String> {

@@ -42,7 +42,7 @@ pub(crate) struct Args {
 enum Fault {
     /// Its process is killed (SIGKILL)
     Kill,
-    /// Its process is stopped in the regular way (SIGTERM)
+    /// Its process shuts down cleanly (SIGTERM)
     Term,
     /// Its process is frozen (SIGSTOP)
     Freeze,
@@ -80,7 +80,7 @@ fn measure(cluster: &mut Cluster, lock: &Lock, fault: Fault) -> Result<Duration>
     bench.args(["-o", "json", "bench", "--callers", CALLERS, "--connections", CALLERS, "--seconds", SECONDS]);
     let bench = bench.stdout(Stdio::piped()).spawn().context("cannot start kvctl")?;
     thread::sleep(FAULT_AFTER);
-    let process = cluster.nodes[leader].running().context("the leader has ended")?;
+    let process = cluster.nodes[leader].running().context("the leader exited unexpectedly")?;
     let caused = cause(fault, cluster, process);
     // Wait for `kvctl bench` even if the fault injection failed. It exits after `SECONDS` in either case.
     let output = bench.wait_with_output().context("kvctl bench")?;
@@ -124,7 +124,7 @@ fn settled_leader(cluster: &Cluster) -> Result<usize> {
         thread::sleep(POLL);
     }
     bail!(
-        "the nodes do not agree {} s after the last round: see cargo xtask cluster-status",
+        "the nodes did not converge within {} s of the last round: see cargo xtask cluster-status",
         REPAIR_LIMIT.as_secs()
     )
 }
@@ -138,7 +138,7 @@ fn restart(cluster: &mut Cluster, lock: &Lock, position: usize) -> Result<()> {
         Ok(_status) => Ok(()),
         Err(failure) => {
             launch.abort(&failure)?;
-            bail!("a node did not start again")
+            bail!("a node failed to restart")
         }
     }
 }

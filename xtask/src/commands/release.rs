@@ -1,4 +1,4 @@
-//! `release`: builds all files of a release for the processor of this machine, from one build of static programs.
+//! `release`: builds all release artifacts for the host architecture from one set of static binaries.
 
 use std::env::consts::ARCH;
 use std::fs;
@@ -31,13 +31,13 @@ pub(crate) struct Args {
     /// Leave these parts out
     #[arg(long, value_name = "PART,..", value_delimiter = ',')]
     without: Vec<Part>,
-    /// Fail unless this tag is v and the version of the crates
+    /// Fail unless this tag is vVERSION, where VERSION is the version of the crates
     #[arg(long)]
     tag: Option<String>,
     /// Argument for the Dockerfile, such as BUILD_IMAGE=NAME; can be repeated
     #[arg(long = "build-arg", value_name = "NAME=VALUE")]
     build_args: Vec<String>,
-    /// Start of the names of the images, such as a registry and a slash
+    /// Prefix for the image names, such as a registry followed by a slash
     #[arg(long, value_name = "TEXT", default_value = "")]
     image_prefix: String,
 }
@@ -57,7 +57,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         let docker = Command::new("docker").arg("info").stdout(Stdio::null()).stderr(Stdio::null()).status();
         ensure!(
             docker.is_ok_and(|status| status.success()),
-            "docker info fails: start Docker, or add --without images"
+            "`docker info` failed: start Docker, or add --without images"
         );
     }
     // The directory gets its name when it is complete.

@@ -1,5 +1,7 @@
-//! `test`: runs the workspace's tests, or another `suite`. Cargo builds and selects the tests, and runs the doctests.
-//! `runner` runs the others, and `output` prints the summary.
+//! `test`: runs the workspace's tests, or one of the suites in `suite`.
+//!
+//! Cargo builds the test binaries and runs the doctests. `runner` then runs every other test in its own process, and
+//! `output` prints the summary.
 
 mod output;
 mod runner;
@@ -22,8 +24,8 @@ use crate::commands::{package, sim};
 use crate::scratch::TemporaryDirectory;
 use crate::{command, help, parallel, workspace};
 
-/// Most tests wait for disks, sockets and timeouts, so this many more tests run than there are cores. All tests share
-/// one disk, so the number does not grow with the cores.
+/// How many tests run at once in addition to one per core. Most tests wait for disks, sockets and timeouts. They share
+/// one disk, so this number does not grow with the core count.
 const WAITING_TESTS: usize = 4;
 
 #[derive(Debug, clap::Args)]
@@ -36,7 +38,7 @@ pub(crate) struct Args {
     slow: bool,
     #[command(flatten)]
     suite: SuiteArgs,
-    /// Arguments for cargo test, as in: -- --test it some_name. A name also selects slow tests
+    /// Arguments for cargo test, as in: -- --test it some_name. A name filter also matches slow tests
     #[arg(last = true, help_heading = None)]
     arguments: Vec<String>,
 }
@@ -120,7 +122,7 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     }
 
     let (timed, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::is_timed);
-    // The simulations use all cores, and real nodes beside them would miss their own time limits.
+    // The simulations use all cores, so real nodes running at the same time would time out.
     let (mut with_nodes, others): (Vec<_>, Vec<_>) = others.into_iter().partition(Test::starts_nodes);
     // Opening every release's data takes longest, and would otherwise run alone at the end.
     with_nodes.sort_by_key(|test| !test.title().contains(" releases::"));
@@ -131,7 +133,7 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
         let simulation = (args.slow && args.covers_simulation()).then(|| scope.spawn(|| simulate(&bin_dir)));
         let outcomes = runner.run(&others, workers);
         if let Some(simulation) = simulation {
-            summary.add("the simulator of raft-core", simulation.join().expect("the thread does not panic"));
+            summary.add("the raft-core simulator", simulation.join().expect("the thread does not panic"));
         }
         outcomes
     })?;
@@ -155,7 +157,7 @@ fn build_programs(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, Path
     if args.crates.is_empty() && package::is_possible() {
         variables.push(("KVD_PACKAGE", package::for_tests(bin_dir)?));
     }
-    // Unwritten files of the build would delay the syncs of the nodes.
+    // Flush the build's dirty pages, which would delay the nodes' fsyncs.
     rustix::fs::sync();
     Ok(variables)
 }
@@ -166,7 +168,7 @@ fn cargo_test(build: TestBuild, packages: &[String]) -> Result<Command> {
     let known: Vec<_> =
         workspace::metadata(workspace::root())?.packages.into_iter().map(|package| package.name).collect();
     for package in packages {
-        ensure!(known.contains(package), "no crate {package}: choose from {}", known.join(", "));
+        ensure!(known.contains(package), "unknown crate {package}: choose from {}", known.join(", "));
     }
     let selected = if packages.is_empty() { &known } else { packages };
     let script = workspace::root().join("xtask/test-programs.sh");

@@ -1,9 +1,10 @@
-//! `test upgrade`: upgrades a loaded cluster from the last release to this tree, node by node.
+//! `test upgrade`: tests a rolling upgrade under load, from the last release to the working tree.
 //!
-//! `release` builds the old programs, and `nodes` runs the cluster. `data` fills it, and `writers` write and read during
-//! the upgrade, also through the `gateway`. `subcommands` tests `kvctl` against nodes of the other version.
-//! `trial` also returns to the release.
-//! All files are in the directory `upgrade` of the target directory. The logs of a failed run stay there.
+//! `release` builds the old binaries, `nodes` runs the cluster, and `data` fills it. During the upgrade, `writers`
+//! keeps writing and reading, partly through the JSON `gateway`, and `subcommands` tests `kvctl` against nodes of the
+//! other version. `trial` tests rolling back.
+//!
+//! All files go to `upgrade` in the target directory, where the logs remain after a failure.
 
 mod data;
 mod gateway;
@@ -65,7 +66,7 @@ pub(crate) fn run(from: Release, new: &Path) -> Result<ExitCode> {
         trial::test_new_directories(&dir, from, programs)
             .with_context(|| failed("new directories of kvd etcd"))?;
     }
-    println!("the upgrade from {0}, and the return to {0} from a trial, passed", from.commit());
+    println!("the upgrade from {0}, and the rollback of a trial upgrade to {0}, passed", from.commit());
     Ok(ExitCode::SUCCESS)
 }
 
@@ -104,7 +105,8 @@ fn check_cluster(nodes: &Nodes, programs: Programs<'_>, data: &Data, written: &[
     data.check(&nodes.kvctl(old))
 }
 
-/// Replaces the program of each node while it leads. Each mixed cluster runs with a leader of either program.
+/// Replaces each node's binary while that node is the leader, so that every mix of versions runs under both an old and
+/// a new leader.
 fn replace_nodes(nodes: &mut Nodes, writers: &Writers, program: Program<'_>) -> Result<()> {
     let write_under = |nodes: &Nodes, leader: usize, when: &str| {
         let what = format!("all writers succeed at all nodes while n{} leads {when} its restart", leader + 1);
@@ -112,7 +114,7 @@ fn replace_nodes(nodes: &mut Nodes, writers: &Writers, program: Program<'_>) -> 
         until(&what, || {
             nodes.move_leader(leader)?;
             writers.succeed_everywhere()?;
-            ensure!(nodes.leads(leader)?, "another node has become the leader");
+            ensure!(nodes.leads(leader)?, "another node unexpectedly became the leader");
             Ok(())
         })
     };
@@ -130,7 +132,7 @@ fn replace_nodes(nodes: &mut Nodes, writers: &Writers, program: Program<'_>) -> 
 fn has_newest_version(nodes: &Nodes, new: &Path) -> Result<()> {
     let status = nodes.kvctl(new).status(STATUS_TIMEOUT)?;
     for address in nodes.addresses() {
-        let node = status.of(&address).filter(|node| node.reachable).context("a node does not answer")?;
+        let node = status.of(&address).filter(|node| node.reachable).context("a node is not responding")?;
         let (found, newest) = (node.cluster_version, node.newest_version);
         ensure!(found == newest && found > 0, "{address} has cluster version {found}, expected {newest}");
     }
@@ -143,7 +145,10 @@ fn until<T>(what: &str, mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     loop {
         match attempt() {
             Err(_) if Instant::now() < end => thread::sleep(POLL),
-            result => return result.with_context(|| format!("waited {} s until {what}", LIMIT.as_secs())),
+            result => {
+                return result
+                    .with_context(|| format!("timed out after {} s waiting until {what}", LIMIT.as_secs()));
+            }
         }
     }
 }

@@ -95,7 +95,7 @@ impl Copy {
     pub(crate) fn bug(&self, name: &str) -> Result<&Planted> {
         self.bugs.iter().find(|planted| planted.bug.name == name).with_context(|| {
             let names: Vec<_> = self.bugs.iter().map(|planted| planted.bug.name.as_str()).collect();
-            format!("no seeded bug is called {name:?}; there are {}", names.join(", "))
+            format!("unknown seeded bug {name:?}; choose from {}", names.join(", "))
         })
     }
 

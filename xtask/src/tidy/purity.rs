@@ -9,8 +9,8 @@ const SHELLS: [&str; 3] = ["node", "fs", "testing"];
 /// Names that no Rust path (`a::b`) in raft-core may contain, and what to do instead.
 const NAMES: [(&str, &str); 9] = [
     ("tokio", "use it in module node"),
-    ("async", "take inputs and return effects; module node waits"),
-    ("await", "take inputs and return effects; module node waits"),
+    ("async", "take inputs and return effects; only the node module may wait"),
+    ("await", "take inputs and return effects; only the node module may wait"),
     ("Instant", "take crate::time::Time as a parameter"),
     ("SystemTime", "take crate::time::Time as a parameter"),
     ("rand", "use crate::rng::Rng, which is seeded"),

@@ -1,4 +1,4 @@
-//! The rule about seeded bugs: each edit of a catalogue matches the source exactly once.
+//! Checks that the seeded bugs still apply: each edit in a `seeded-bugs.txt` must match the source exactly once.
 
 use std::collections::BTreeMap;
 

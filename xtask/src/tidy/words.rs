@@ -45,18 +45,15 @@ const BANNED_CODE: [BannedCode; 3] = [
 /// Strings that no file may contain at the start of a word, each with the advice to print. `concat!` splits
 /// each string, so that this file itself passes the check.
 const BANNED_TEXT: [(&str, &str); 9] = [
-    (concat!("/wo", "rk/"), "a path of one machine; write it relative to the workspace"),
-    (concat!("/ro", "ot/"), "a path of one machine; write it relative to the workspace or to $HOME"),
-    (concat!("/ho", "me/"), "a path of one machine; write it relative to the workspace or to $HOME"),
-    (concat!("/tmp/tar", "get"), "a path of one machine; ask cargo metadata for the target directory"),
-    (concat!("index.crates", ".io"), "the host of a registry; configure registries in cargo, not here"),
-    (concat!("static.crates", ".io"), "the host of a registry; configure registries in cargo, not here"),
-    (concat!("py", "pi.org"), "the host of a registry; configure registries in the tools, not here"),
-    (
-        concat!("registry.npm", "js.org"),
-        "the host of a registry; configure registries in the tools, not here",
-    ),
-    (concat!("deb.deb", "ian.org"), "the host of a registry; configure registries in the tools, not here"),
+    (concat!("/wo", "rk/"), "a machine-specific path; write it relative to the workspace"),
+    (concat!("/ro", "ot/"), "a machine-specific path; write it relative to the workspace or to $HOME"),
+    (concat!("/ho", "me/"), "a machine-specific path; write it relative to the workspace or to $HOME"),
+    (concat!("/tmp/tar", "get"), "a machine-specific path; ask cargo metadata for the target directory"),
+    (concat!("index.crates", ".io"), "a registry host; configure registries in cargo, not here"),
+    (concat!("static.crates", ".io"), "a registry host; configure registries in cargo, not here"),
+    (concat!("py", "pi.org"), "a registry host; configure registries in the tools, not here"),
+    (concat!("registry.npm", "js.org"), "a registry host; configure registries in the tools, not here"),
+    (concat!("deb.deb", "ian.org"), "a registry host; configure registries in the tools, not here"),
 ];
 
 /// The only source of packages that Cargo.lock may contain.

@@ -83,7 +83,7 @@ fn a_cluster_starts_once_survives_the_end_of_xtask_and_stops() {
     let pids = cluster.pids();
     assert!(pids.iter().all(|pid| runs(pid.unwrap())));
 
-    cluster.up(&[]).exits_with(0).says(&["already running", "cargo xtask env --dir"]);
+    cluster.up(&[]).exits_with(0).says(&["The cluster is already running", "cargo xtask env --dir"]);
     assert_eq!(cluster.pids(), pids);
 
     cluster.run(&["cluster-down"]).exits_with(0).says(&["n1 (pid", "stopped", "Its data remains"]);
@@ -110,10 +110,10 @@ fn cluster_up_starts_the_missing_nodes_and_leaves_the_others_unchanged() {
     let before = cluster.pids();
     cluster.run(&["kill", "n2"]).exits_with(0).says(&["n2 (pid"]);
     assert!(!runs(before[1].unwrap()));
-    cluster.run(&["kill", "n2"]).exits_with(1).says(&["n2 does not run"]);
+    cluster.run(&["kill", "n2"]).exits_with(1).says(&["n2 is not running"]);
     cluster.run(&["cluster-status"]).exits_with(0).says(&["down"]);
 
-    cluster.up(&[]).exits_with(0).says(&["n1 already runs", "n3 already runs"]);
+    cluster.up(&[]).exits_with(0).says(&["n1 is already running", "n3 is already running"]);
     let after = cluster.pids();
     assert_eq!((after[0], after[2]), (before[0], before[2]));
     assert_ne!(after[1], before[1]);
@@ -170,7 +170,7 @@ fn another_process_at_a_nodes_port_does_not_count_as_the_node() {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     cluster.base_port = socket.local_addr().unwrap().port();
     cluster.up(&[]).exits_with(1).says(&[
-        "another process answers at the address of n1",
+        "another process is listening at the address of n1",
         "stopped n1",
         "stopped n3",
     ]);

@@ -116,7 +116,7 @@ async fn renew_at(endpoint: &Endpoint, leases: &mut [Lease], shared: &Shared) ->
                 (true, ttl) if ttl == TTL.as_secs() => {
                     (lease.renewed, lease.renewals) = (began, lease.renewals + 1)
                 }
-                _ => shared.violation(format!("a renewal has a wrong answer: {answer:?}\n{lease}")),
+                _ => shared.violation(format!("wrong response to a lease renewal: {answer:?}\n{lease}")),
             }
         }
         sleep(RENEW_EVERY).await;

@@ -112,10 +112,7 @@ impl Watcher {
     fn cancelled(&mut self, response: &WatchResponse) -> Result<(), String> {
         let first = response.compact_revision.cast_unsigned();
         if first <= self.next {
-            return Err(format!(
-                "the node has cancelled the watch from revision {}: {response:?}",
-                self.next
-            ));
+            return Err(format!("the node cancelled the watch from revision {}: {response:?}", self.next));
         }
         self.next = first;
         self.record(Received::Compacted { first });

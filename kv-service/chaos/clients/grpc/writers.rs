@@ -1,4 +1,5 @@
-//! The gRPC clients that each write at only one node. The judge compares that node's probes with these writes.
+//! gRPC clients that each write to a single node. Their results show when that node was really serving, so that
+//! `judge::probes` can verify its health probes.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;

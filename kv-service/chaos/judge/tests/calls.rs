@@ -49,8 +49,12 @@ fn each_damage_of_the_answers_is_found() {
             |run| run.record.calls[4].began = late(),
             "must not exist (l = 2;3;)",
         ),
-        ("a stale read", |run| run.record.calls[0].began = late(), "older revision than one that had ended"),
-        ("a stale read of one process", stale_process, "older revision than one that had ended"),
+        (
+            "a stale read",
+            |run| run.record.calls[0].began = late(),
+            "older revision than an earlier, completed call",
+        ),
+        ("a stale read of one process", stale_process, "older revision than an earlier, completed call"),
         ("an answer below the minimum", |run| run.record.calls[2].min_revision = 3, "older than revision 3"),
         ("a wrong value", wrong_value, "wrong answer"),
         (

@@ -30,7 +30,7 @@ fn harmless_noise_is_accepted() {
 fn only_a_transfer_may_begin_a_term() {
     assert_violates(&Phase { terms: 1, ..harmless() }, "noise burst at n1: an election");
     assert!(judge_noise(&Phase { terms: 1, transfers: 1, ..harmless() }).is_empty());
-    assert_violates(&Phase { terms: 2, transfers: 1, ..harmless() }, "grown by 2, expected 1");
+    assert_violates(&Phase { terms: 2, transfers: 1, ..harmless() }, "increased by 2, expected 1");
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn each_node_may_use_memory_for_its_budget_its_data_and_its_connections_but_no_m
     for memory in [FULL, with_data, with_connections] {
         assert!(judge_noise(&Phase { memory: vec![FULL, memory], ..harmless() }).is_empty());
         let more = Memory { peak: memory.peak + 1, ..memory };
-        assert_violates(&Phase { memory: vec![FULL, more], ..harmless() }, "n2 has used");
+        assert_violates(&Phase { memory: vec![FULL, more], ..harmless() }, "n2 used");
     }
 }
 

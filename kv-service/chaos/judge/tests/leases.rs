@@ -47,7 +47,7 @@ fn each_damage_of_a_lease_is_found() {
         (
             "an early end",
             |run| (lease(run).ttl, lease(run).missing) = (Duration::from_secs(6), None),
-            "a lease ended at revision 4, before its time to live was over",
+            "a lease ended at revision 4, before its TTL expired",
         ),
         (
             "a renewal finds no lease",

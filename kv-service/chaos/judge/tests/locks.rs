@@ -55,7 +55,7 @@ fn each_damage_of_a_lock_is_found() {
         (
             "an old token",
             accept,
-            "a call with an old token has succeeded: at revision 5, the holder was lock/2",
+            "a call with a stale fencing token succeeded: at revision 5, the holder was lock/2",
         ),
     ];
     check(correct, &cases);

@@ -39,7 +39,11 @@ fn a_restore_has_exactly_its_moment() {
                 |run| run.record.restores[1].moment = Moment::Time(Duration::from_secs(4)),
                 "and lacks",
             ),
-            ("too late", |run| run.record.restores[1].result = Ok((3, pairs(&run.model))), "has the later"),
+            (
+                "too late",
+                |run| run.record.restores[1].result = Ok((3, pairs(&run.model))),
+                "includes the later write",
+            ),
         ],
     );
 }

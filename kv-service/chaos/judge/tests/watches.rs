@@ -69,7 +69,7 @@ fn each_damage_of_a_watch_is_found() {
         ("a missing revision", |run| drop(received(run).remove(1)), "missed revision 4: it returned 5"),
         ("a repeated revision", repeat, "returned revision 4 after revision 4"),
         ("a wrong order", |run| received(run).swap(0, 1), "missed revision 2: it returned 4"),
-        ("the end is missing", |run| drop(received(run).pop()), "has not returned revision 5"),
+        ("the end is missing", |run| drop(received(run).pop()), "never returned revision 5"),
         (
             "a part of a revision",
             |run| drop(second(run).changes.pop()),
@@ -91,7 +91,7 @@ fn each_damage_of_a_watch_is_found() {
         (
             "a change of another key",
             |run| second(run).revision = 3,
-            "revision 3, which has no change of its keys",
+            "revision 3, which changed none of its keys",
         ),
         ("a refused watch without a compaction", refuse, "although its changes were not compacted"),
         ("a failed watch", fail, "failed at 1.0000 s: no route"),

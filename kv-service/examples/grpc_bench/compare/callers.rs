@@ -1,4 +1,4 @@
-//! Runs callers on a connection, and defines the callers of puts and gets.
+//! The put and get load generators. A *caller* sends one request at a time, and several callers can share a connection.
 
 use std::time::Duration;
 
@@ -128,9 +128,9 @@ impl Caller {
     }
 
     fn check(&self, answer: Option<Bytes>) -> Result<()> {
-        let message = answer.context("the node has ended a call with an error")?;
+        let message = answer.context("the node returned an error")?;
         let (length, shortest) = (message.len(), self.shortest);
-        ensure!(length >= shortest, "an answer has {length} bytes, expected at least {shortest}");
+        ensure!(length >= shortest, "a response has {length} bytes, expected at least {shortest}");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The loads of the comparison.
+//! The workloads under which kvd and etcd are compared.
 
 use std::time::Duration;
 

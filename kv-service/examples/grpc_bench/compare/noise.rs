@@ -118,7 +118,7 @@ impl Kind {
             }
         };
         for _ in 0..answers {
-            connection.next().await?.1.context("the node has ended a call with an error")?;
+            connection.next().await?.1.context("the node returned an error")?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Collects the rounds, and computes their figures. Times are in seconds.
+//! Collects the results of the benchmark rounds and computes their statistics. Times are in seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,7 +16,7 @@ pub(super) enum Server {
 
 pub(super) const SERVERS: [Server; 2] = [Server::Etcd, Server::Kvd];
 
-/// The processor time of all nodes, of the leader, and of the leader's main thread.
+/// The CPU time of all nodes, of the leader, and of the leader's main thread.
 #[derive(Clone, Copy)]
 pub(super) struct Cpu {
     pub(super) nodes: Duration,
@@ -79,7 +79,7 @@ impl Rounds<'_> {
         self.0.iter().filter_map(|round| round.tally.latencies.last()).max().map(Duration::as_secs_f64)
     }
 
-    /// Uses the sum of all rounds, because the kernel reports processor time in coarse ticks.
+    /// Uses the sum of all rounds, because the kernel reports CPU time in coarse ticks.
     pub(super) fn cpu_per_operation(self) -> Option<f64> {
         ratio(self.cpu(|cpu| cpu.nodes), Some(self.sum(|round| round.tally.successes) as f64))
     }

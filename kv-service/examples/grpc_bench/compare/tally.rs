@@ -43,7 +43,7 @@ impl Window {
     /// Runs `client` until [`PATIENCE`] after the end at the latest.
     pub(super) async fn limit(self, client: impl Future<Output = Result<()>>) -> Result<()> {
         let result = timeout_at(self.end + PATIENCE, client).await.ok();
-        result.with_context(|| format!("an answer is missing after {PATIENCE:?}"))?
+        result.with_context(|| format!("no response within {PATIENCE:?}"))?
     }
 }
 

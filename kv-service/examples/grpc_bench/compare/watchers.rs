@@ -74,7 +74,7 @@ impl Feed {
             let time = self.epoch.elapsed().as_nanos() as u64;
             let value = [&time.to_be_bytes(), &VALUE[size_of::<u64>()..]].concat();
             connection.call((), PUT, encode(&put(key(PREFIX, number), value)));
-            connection.next().await?.1.context("the node has ended a put with an error")?;
+            connection.next().await?.1.context("a put failed")?;
         }
         drop(self.backlog.acquire_many(BACKLOG).await?);
         Ok(())

@@ -1,4 +1,5 @@
-//! The events whose work grows with the number of keys, leases or watches.
+//! The expensive operations (*events*) that the `turns` benchmark triggers. Their cost grows with the number of keys,
+//! leases or watches.
 
 use std::time::Duration;
 
@@ -112,7 +113,7 @@ impl Prepared {
                         follower.status().await?.raft_term > roles.term,
                         "cannot move the leader: {error}"
                     );
-                    eprintln!("  the transfer has begun a term, but has failed: {error}");
+                    eprintln!("  the leadership transfer started a new term but failed: {error}");
                 }
                 return Ok(());
             }
@@ -181,6 +182,6 @@ async fn receive((mut watches, expected): (Watches, usize)) -> Result<Watches> {
     while received < expected {
         received += watches.next().await?.events.len();
     }
-    ensure!(received == expected, "a connection has received {received} events, expected {expected}");
+    ensure!(received == expected, "a connection received {received} events, expected {expected}");
     Ok(watches)
 }

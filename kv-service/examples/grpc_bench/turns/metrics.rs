@@ -1,4 +1,4 @@
-//! Reads the lengths of the turns from the metrics of the nodes.
+//! Reads the durations of event loop iterations (*turns*) from the nodes' metrics.
 
 use anyhow::{Context, Result, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,7 +25,7 @@ impl Turns {
             let page =
                 fetch(address).await.with_context(|| format!("cannot read the metrics of {address}"))?;
             for line in page.lines() {
-                turns.add(line).with_context(|| format!("{address} has the invalid metric {line}"))?;
+                turns.add(line).with_context(|| format!("{address} returned an invalid metric: {line}"))?;
             }
         }
         Ok(turns)
@@ -69,6 +69,6 @@ async fn fetch(address: &str) -> Result<String> {
     socket.write_all(format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
     socket.read_to_string(&mut page).await?;
     let status = page.lines().next().unwrap_or_default();
-    ensure!(status.contains(" 200 "), "the answer begins with {status:?}, expected the status 200");
+    ensure!(status.contains(" 200 "), "the response begins with {status:?}, expected the status 200");
     Ok(page)
 }

@@ -1,4 +1,4 @@
-//! Small clients that measure their longest wait during an event.
+//! Lightweight clients (*probes*) that record their worst latency while a node runs an expensive operation.
 
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ impl Probe {
             while let Err(error) = self.call().await {
                 ensure!(
                     began.elapsed() < PATIENCE,
-                    "the probe {:?} fails for {PATIENCE:?}: {error:#}",
+                    "the probe {:?} kept failing for {PATIENCE:?}: {error:#}",
                     self.kind
                 );
                 sleep(PAUSE).await;
@@ -96,8 +96,8 @@ impl Probe {
             Kind::Renewal(id) => {
                 let mut stream = self.renewals.take().map_or_else(|| node.open(KEEP_ALIVE), Ok)?;
                 stream.send(&LeaseKeepAliveRequest { id });
-                let answer = stream.next().await?.context("the node has closed the stream")?;
-                ensure!(answer.ttl > 0, "the lease {id} has ended");
+                let answer = stream.next().await?.context("the node closed the stream")?;
+                ensure!(answer.ttl > 0, "the lease {id} expired");
                 self.renewals = Some(stream);
             }
         }

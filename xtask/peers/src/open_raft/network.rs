@@ -1,4 +1,4 @@
-//! A network for openraft that calls the other node directly, as that of its own benchmark does.
+//! An in-process network for openraft. As in openraft's own benchmark, nodes call each other directly.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,4 +1,4 @@
-//! Three tasks of `raft_core::node`.
+//! A benchmark cluster of three `raft_core::node` tasks.
 
 use raft_core::node::{self, Consistency, NodeHandle, NodeTask};
 use raft_core::storage::{LogEvent, Sink};

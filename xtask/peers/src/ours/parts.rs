@@ -1,4 +1,4 @@
-//! The parts of a driver of raft-core, all in memory.
+//! In-memory implementations of the traits that raft-core's driver needs.
 
 use std::io::Read;
 use std::sync::Arc;

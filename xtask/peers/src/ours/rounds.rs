@@ -1,4 +1,4 @@
-//! Three drivers of raft-core in one thread.
+//! A cluster of three raft-core drivers for the single-threaded benchmark.
 
 use std::cell::RefCell;
 use std::rc::Rc;

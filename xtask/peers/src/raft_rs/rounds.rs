@@ -1,4 +1,4 @@
-//! Three `RawNode`s in one thread.
+//! A cluster of three raft-rs `RawNode`s for the single-threaded benchmark.
 
 use raft::eraftpb::Message;
 

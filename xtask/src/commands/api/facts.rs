@@ -1,8 +1,8 @@
-//! Describes the public API of a crate as facts. A fact is a path, a space, and something that a user can
-//! rely on.
+//! Describes a crate's public API as a set of *facts*. A fact is a line with an item's path and one property that users
+//! can rely on, such as `Id impl Clone`. If a released fact disappears, the change is breaking.
 //!
-//! An addition that breaks users changes a fact: `exhaustive` names all fields or variants of a type, and
-//! `requires` names the items of a trait that have no default.
+//! Some additions break users too, so two kinds of facts hold complete lists: `exhaustive` lists all fields or variants
+//! of a type, and `requires` lists the trait items that have no default.
 
 use std::collections::BTreeSet;
 

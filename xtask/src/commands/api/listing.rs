@@ -1,4 +1,4 @@
-//! The file with the released facts of one crate.
+//! Reads and writes the file in `xtask/api` that records a crate's released API as *facts* (see `facts`).
 //!
 //! The file is sorted and has one fact per line. As an exception, the line `Id impls Clone Debug` stands for
 //! the facts `Id impl Clone` and `Id impl Debug`.

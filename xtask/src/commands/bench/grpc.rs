@@ -1,7 +1,7 @@
-//! `bench --etcd`, `bench --distance` and `bench --turns`, which start their own clusters.
+//! The benchmarks that start their own clusters: `bench --etcd`, `bench --distance` and `bench --turns`.
 //!
-//! `clients/side_by_side.py` measures the table of `--etcd`. The example `grpc_bench` has the minimal client.
-//! `clients/bench_distance.py` measures the table of `--distance`.
+//! Other programs take the measurements: `clients/side_by_side.py` for `--etcd`, `clients/bench_distance.py` for
+//! `--distance`, and the `grpc_bench` example for `--turns` and for the `minimal` row of `--etcd`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -46,7 +46,7 @@ enum Row {
 #[command(next_help_heading = "Benchmarks that start their own clusters")]
 #[command(group = clap::ArgGroup::new("own_clusters").multiple(true))]
 pub(super) struct GrpcArgs {
-    /// Compare kvd with this program over gRPC [default: Debian's newest etcd]
+    /// Compare kvd with this etcd binary over gRPC [default: Debian's newest etcd]
     #[arg(long, value_name = "FILE", group = "own_clusters", conflicts_with_all = LOCAL)]
     #[arg(conflicts_with_all = ["sizes", "events"])]
     etcd: Option<Option<PathBuf>>,
@@ -77,7 +77,7 @@ pub(super) struct GrpcArgs {
     #[arg(long, group = "own_clusters", conflicts_with_all = LOCAL, conflicts_with_all = COMPARISON)]
     #[arg(conflicts_with_all = ["sizes", "events"])]
     distance: bool,
-    /// Measure the longest turn of the node's loop with many keys, leases or watches
+    /// Measure the longest iteration of the node's event loop with many keys, leases or watches
     #[arg(long, group = "own_clusters", conflicts_with_all = LOCAL, conflicts_with_all = COMPARISON)]
     #[arg(conflicts_with_all = ["etcd", "distance"])]
     turns: bool,
@@ -125,7 +125,7 @@ impl GrpcArgs {
     fn kvd(&self) -> Result<(PathBuf, String)> {
         let directory = self.bin_dir.clone().map_or_else(|| build::programs("release"), Ok)?;
         let version = version(Command::new(directory.join("kvd")).arg("--version"));
-        Ok((directory, version.context("kvd does not run: name its directory with --bin-dir DIR")?))
+        Ok((directory, version.context("cannot run kvd: specify its directory with --bin-dir DIR")?))
     }
 }
 
@@ -144,7 +144,7 @@ fn distance(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
     let python = tools.grpc_python()?;
     let etcd = args.etcd(tools)?;
     let etcd_version = version(Command::new(&etcd).arg("--version"))
-        .context("etcd does not run: name a working binary with --etcd FILE")?;
+        .context("cannot run etcd: specify a working binary with --etcd FILE")?;
     let (bin_dir, kvd_version) = args.kvd()?;
     println!("Machine: {}.\nVersions: kvd {kvd_version}, etcd {etcd_version}.", Machine::here());
     // The mount namespace releases the script's tmpfs mounts even if the script is killed.
@@ -171,11 +171,12 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
     let mut shared = vec![format!("--rounds={rounds}"), format!("--seconds={seconds}")];
     let mut versions = Vec::new();
     // The other programs come before kvd, so that an error appears before the long build.
-    version(Command::new("openssl").arg("version")).context("the certificates need openssl: install it")?;
+    version(Command::new("openssl").arg("version"))
+        .context("install openssl, which is needed to create certificates")?;
     if !args.kvd_only {
         let etcd = args.etcd(tools)?;
         let version = version(Command::new(&etcd).arg("--version"))
-            .context("etcd does not run: name a working program with --etcd FILE, or add --kvd-only")?;
+            .context("cannot run etcd: specify a working binary with --etcd FILE, or add --kvd-only")?;
         versions.push(format!("etcd {version}"));
         shared.push(format!("--etcd={}", etcd.display()));
     }

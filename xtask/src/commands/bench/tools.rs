@@ -1,4 +1,4 @@
-//! Installs and builds the programs that the benchmarks with their own clusters need.
+//! Installs or builds the tools for the benchmarks in `grpc`: etcd, the Kubernetes API server and load generators.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,8 +26,8 @@ impl Tools {
 
     pub(super) fn etcd(&self) -> Result<PathBuf> {
         self.install(&[NEWEST_ETCD])?;
-        let advice = "Debian's etcd needs apt-get and a Debian mirror: \
-                      name a program with --etcd FILE, or add --kvd-only";
+        let advice = "downloading Debian's etcd needs apt-get and a Debian mirror: \
+                      specify a binary with --etcd FILE, or add --kvd-only";
         self.installed(NEWEST_ETCD, advice).map(|directory| directory.join("bin/etcd"))
     }
 
@@ -46,14 +46,14 @@ impl Tools {
 
     pub(super) fn strace(&self) -> Result<()> {
         self.install(&["bench", "strace"])?;
-        let advice = "slow syncs need strace: install it, or use --rows without slow-disk";
+        let advice = "delaying fsyncs needs strace: install it, or use --rows without slow-disk";
         version(Command::new("strace").arg("-V")).context(advice).map(drop)
     }
 
-    /// Builds the load program that uses the library etcd-client.
+    /// Builds the load program that uses the etcd-client crate.
     pub(super) fn etcd_load(&self) -> Result<PathBuf> {
         self.install(&["bench", "etcd-load"])?;
-        let advice = "the library etcd-client needs protoc and its standard definitions: \
+        let advice = "the etcd-client crate needs protoc and its standard definitions: \
                       install them, or use --rows without puts, one-put and slow-disk";
         self.installed("rust", advice)?;
         Ok(self.0.join(RUST_TARGET).join("release/etcd-load"))
@@ -92,7 +92,7 @@ pub(super) fn version(command: &mut Command) -> Result<String> {
     ensure!(output.status.success(), "`{line}` failed: {}", output.status);
     let text = String::from_utf8_lossy(&output.stdout);
     let word = text.lines().next().and_then(|first| first.split_whitespace().last());
-    word.map(str::to_owned).with_context(|| format!("`{line}` prints no version"))
+    word.map(str::to_owned).with_context(|| format!("`{line}` printed no version"))
 }
 
 #[cfg(test)]

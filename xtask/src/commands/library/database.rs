@@ -1,5 +1,5 @@
-//! Builds the SQLite service of docs/library-database.md, runs its conformance check with planted mistakes, and
-//! benchmarks it. `sqlite_cluster` runs the service under faults.
+//! Builds and benchmarks the SQLite service from docs/library-database.md, and verifies that its conformance check
+//! detects deliberately inserted bugs. `sqlite_cluster` runs the service under faults.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -57,10 +57,7 @@ pub(super) fn run() -> Result<()> {
     fs::copy(root.join("xtask/library/sqlite_bench.rs"), service.dir.join("src/main.rs"))?;
     command::run(&mut service.cargo(["run", "--release"]))?;
     let glue = block("rust src/notes.rs").lines().filter(|line| !line.is_empty()).count();
-    println!(
-        "database: {glue} lines of glue; the conformance check names {} planted mistakes",
-        MISTAKES.len()
-    );
+    println!("database: {glue} lines of glue; the conformance check detected {} seeded bugs", MISTAKES.len());
     Ok(())
 }
 
@@ -87,7 +84,10 @@ fn check_conformance(service: &Crate) -> Result<()> {
         replacements.iter().try_for_each(|(old, new)| replace(service, "notes.rs", old, new))?;
         let output = service.cargo(["test"]).output()?;
         let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        ensure!(output.contains(&format!("value: {rule}: ")), "the check does not name {rule}: {output}");
+        ensure!(
+            output.contains(&format!("value: {rule}: ")),
+            "the conformance check did not report {rule}: {output}"
+        );
         fs::write(&path, &correct)?;
     }
     Ok(())

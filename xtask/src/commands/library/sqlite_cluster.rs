@@ -57,7 +57,7 @@ pub(super) fn run(dir: &Path, first: &Path, second: &Path) -> Result<()> {
     let peak = cluster.peak_memory;
     ensure!(
         peak <= MAX_MEMORY_BYTES,
-        "a replica has used {peak} bytes (expected at most {MAX_MEMORY_BYTES})"
+        "a replica used {peak} bytes of memory (expected at most {MAX_MEMORY_BYTES})"
     );
     println!(
         "database: {} acknowledged commands applied once each; {} MB of rows, at most {} MB of memory",
@@ -103,7 +103,7 @@ impl Cluster<'_> {
                 return Ok(at);
             }
         }
-        bail!("no replica leads")
+        bail!("no replica is the leader")
     }
 
     /// Kills a replica while all three execute commands.
@@ -129,7 +129,7 @@ impl Cluster<'_> {
                     self.uncertain.insert(number);
                     break;
                 };
-                ensure!(response.starts_with("Ok("), "command {number} returns {response}");
+                ensure!(response.starts_with("Ok("), "command {number} returned {response}");
                 self.acknowledged.insert(number);
             }
         }
@@ -141,7 +141,7 @@ impl Cluster<'_> {
             let text = format!("{row:010}").repeat(ROW_BYTES as usize / 10);
             self.replicas[0].send(&format!("append row{row} {text}\n"))?;
             let response = self.replicas[0].answer()?;
-            ensure!(response == format!("Ok({ROW_BYTES})"), "row {row} returns {response}");
+            ensure!(response == format!("Ok({ROW_BYTES})"), "row {row} returned {response}");
         }
         self.rows = ROWS;
         self.verify()
@@ -177,7 +177,7 @@ impl Cluster<'_> {
     fn restore(&mut self, binary: &Path) -> Result<()> {
         let backup = self.dir.join("notes.backup");
         let saved = self.replicas[1].ask(&format!("backup {}", backup.display()))?;
-        ensure!(saved.starts_with("Ok("), "the backup is not saved: {saved}");
+        ensure!(saved.starts_with("Ok("), "cannot save the backup: {saved}");
         self.replicas[0].expect("delete row7", "Ok(0)")?;
         self.kill_all();
         [self.home(0).join("raft"), self.home(1), self.home(2)].iter().try_for_each(fs::remove_dir_all)?;
@@ -204,10 +204,10 @@ impl Cluster<'_> {
             let note = response.strip_prefix("Ok(Ok(\"").and_then(|text| text.strip_suffix("\"))"));
             let mut applied = BTreeSet::new();
             for number in note.with_context(|| response.clone())?.split_terminator(',') {
-                ensure!(applied.insert(number.parse::<u64>()?), "command {number} is applied twice");
+                ensure!(applied.insert(number.parse::<u64>()?), "command {number} was applied twice");
             }
             let wrong = &(&applied - &self.uncertain) ^ &self.acknowledged;
-            ensure!(wrong.is_empty(), "these commands are lost, or were never proposed: {wrong:?}");
+            ensure!(wrong.is_empty(), "these commands were lost, or were never proposed: {wrong:?}");
             let size = format!("Ok(Ok(\"{}\"))", self.rows * ROW_BYTES);
             replica.expect("select ifnull(sum(length(text)), 0) from notes where name like 'row%'", &size)?;
         }

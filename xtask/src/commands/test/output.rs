@@ -70,7 +70,7 @@ impl Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.left_out > 0 {
-            writeln!(f, "slow tests left out: {} (add --slow to run them)", self.left_out)?;
+            writeln!(f, "slow tests not run: {} (add --slow to run them)", self.left_out)?;
         }
         write!(f, "{}", self.skips)?;
         self.failures.iter().try_for_each(|title| writeln!(f, "FAILED: {title}"))?;
@@ -116,7 +116,7 @@ mod tests {
         assert!(!summary.is_success());
         assert_eq!(summary.to_string(), "SKIPPED: needs root [b]\nFAILED: c\n1 passed, 1 failed, 1 skipped");
         summary.left_out = 7;
-        assert!(summary.to_string().starts_with("slow tests left out: 7 "));
+        assert!(summary.to_string().starts_with("slow tests not run: 7 "));
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Runs each test in its own process.
 //!
-//! A child process has copies of its parent's sockets and file locks until it has started its program. Tests that
-//! share a process can therefore keep each other's ports and directories busy.
+//! Between fork and exec, a child process holds copies of its parent's sockets and file locks. Tests that share a
+//! process could therefore keep each other's ports and directories busy.
 //!
-//! A test whose name starts with `timed_` asserts a real time or a number of elections. Nothing runs beside it.
+//! A test whose name starts with `timed_` asserts a wall-clock time or an election count, so it runs alone.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use anyhow::{Context, Result};
 
 use crate::{command, parallel, skips};
 
-/// The interval of the notices about a test that still runs.
+/// How often to report that a test is still running.
 const SLOW: Duration = Duration::from_mins(2);
 
 /// One test of a test program.
@@ -51,8 +51,8 @@ pub(super) fn list(recorded: &str) -> Result<Vec<Test>> {
     let mut tests = Vec::new();
     for line in recorded.split_terminator("\0\n") {
         let mut words = line.split('\0');
-        let dir = words.next().context("the list of test programs lacks a directory")?;
-        let program = words.next().context("the list of test programs lacks a program")?;
+        let dir = words.next().context("test-programs.sh recorded a line without a directory")?;
+        let program = words.next().context("test-programs.sh recorded a line without a binary")?;
         let arguments = words.filter(|word| *word != "--list");
         let is_named = has_name_filter(arguments.clone());
         let mut listing = Command::new(program);
@@ -137,7 +137,7 @@ fn with_notices<T>(title: &str, job: impl FnOnce() -> T) -> T {
         let (_running, ended) = mpsc::channel::<()>();
         scope.spawn(move || {
             while ended.recv_timeout(SLOW) == Err(RecvTimeoutError::Timeout) {
-                println!("test {title} still runs");
+                println!("test {title} is still running");
             }
         });
         job()

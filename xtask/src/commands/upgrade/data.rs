@@ -63,7 +63,7 @@ pub(super) fn check_login(kvctl: &Kvctl, user: &str) -> Result<()> {
     // An unoptimised node needs seconds to hash a password.
     let get = ["--user", user, "--password-file", "/dev/stdin", "--timeout", "1m", "get", "data/history"];
     let value = kvctl.run_with_input(&get, PASSWORD)?;
-    ensure!(value.trim_end() == "second", "{user} has read {value:?}, expected \"second\"");
+    ensure!(value.trim_end() == "second", "{user} read {value:?}, expected \"second\"");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Calls the etcd JSON gateway and the pages of a node. A follower forwards writes to the leader.
+//! Sends HTTP requests to a node, including its etcd JSON gateway. A follower forwards writes to the leader.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! A cluster whose nodes can run different programs.
+//! The cluster of the upgrade test, in which each node can run a different kvd binary.
 
 use std::io;
 use std::path::Path;
@@ -119,9 +119,12 @@ impl Nodes {
         command::run(Command::new("find").arg(&node.data_dir).args(["-name", "*.seg.tmp", "-delete"]))?;
         command::run(Command::new("cp").arg("-r").args([&node.data_dir, &copy]))?;
         let mut kvd = KillOnDrop(command.stderr(Stdio::piped()).spawn()?);
-        let status = until("the old kvd ends", || kvd.0.try_wait()?.context("it runs"))?;
-        let said = io::read_to_string(kvd.0.stderr.take().context("kvd has no output")?)?;
-        ensure!(!status.success() && said.contains(reason), "the old kvd has ended with {status}: {said}");
+        let status = until("the old kvd exits", || kvd.0.try_wait()?.context("kvd is still running"))?;
+        let said = io::read_to_string(kvd.0.stderr.take().context("kvd's stderr is not piped")?)?;
+        ensure!(
+            !status.success() && said.contains(reason),
+            "the old kvd did not fail as expected ({status}): {said}"
+        );
         command::run(Command::new("diff").arg("-r").args([&node.data_dir, &copy]))?;
         Ok(std::fs::remove_dir_all(copy)?)
     }

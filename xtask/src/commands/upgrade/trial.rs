@@ -1,4 +1,5 @@
-//! Upgrades a loaded cluster on trial, returns to the release, upgrades again, and ends the trial.
+//! Tests a trial upgrade, which holds back the cluster version so that a rollback stays possible. Under load, the test
+//! upgrades the cluster, rolls it back, upgrades it again and finishes the trial.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,7 +32,7 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
     let has_guard = nodes.data_dir(0).join(guard).is_file();
     ensure!(
         has_guard == (flags == Flags::Etcd),
-        "only under kvd etcd, a file must keep etcd out of the directory"
+        "the guard file that keeps etcd out of the data directory must exist under kvd etcd, and only there"
     );
     add_users(&nodes, new)?;
     data.refresh(&nodes.kvctl(old))?;
@@ -42,16 +43,16 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
         ensure!(found == held, "{} has cluster version {found}, expected {held}", node.client_address);
     }
     let status = nodes.kvctl(new).run(&["status"])?;
-    // Between programs of one cluster version, a trial has nothing to hold, and the way back stays open.
+    // If both binaries have the same cluster version, a trial holds nothing back, and a rollback is always possible.
     let raises_version = statuses(&nodes, new)?[0].newest_version > held;
     let shows_trial = status.contains("kvctl upgrade finish");
     ensure!(
         shows_trial == raises_version,
-        "kvctl status is wrong about the trial at version {held}:\n{status}"
+        "kvctl status misreports the trial upgrade at version {held}:\n{status}"
     );
 
-    replace_nodes(&mut nodes, &writers, released).context("return to the release")?;
-    check_cluster(&nodes, programs, &data, &writers.stop()?).context("after the return")?;
+    replace_nodes(&mut nodes, &writers, released).context("rollback to the release")?;
+    check_cluster(&nodes, programs, &data, &writers.stop()?).context("after the rollback")?;
 
     let writers = Writers::start("again", programs, &nodes.addresses());
     replace_nodes(&mut nodes, &writers, on_trial).context("second upgrade")?;
@@ -65,7 +66,7 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
         nodes.expect_refusal(0, released, "has version")?;
     } else {
         nodes.start(released)?;
-        check_cluster(&nodes, programs, &data, &written).context("return after the trial")?;
+        check_cluster(&nodes, programs, &data, &written).context("rollback after the trial")?;
     }
     drop(nodes);
 
@@ -89,10 +90,10 @@ pub(super) fn test_new_directories(
         nodes.stop(0)?;
         let member = nodes.data_dir(0).join("member");
         if program.is_on_trial {
-            ensure!(member.is_file(), "{} is no file, so etcd would start there", member.display());
+            ensure!(member.is_file(), "{} is not a file, so etcd would start there", member.display());
             nodes.start(Program::plain(old))?;
         } else {
-            ensure!(member.join("wal").is_dir(), "{} has no directory wal", member.display());
+            ensure!(member.join("wal").is_dir(), "{} has no wal directory", member.display());
             if release.has_member_layout() {
                 nodes.start(Program::plain(old))?;
             } else {
@@ -110,7 +111,7 @@ fn statuses(nodes: &Nodes, new: &Path) -> Result<Vec<NodeStatus>> {
     until("all nodes answer", || {
         let status = nodes.kvctl(new).status(STATUS_TIMEOUT)?;
         let of = |address: &String| status.of(address).filter(|node| node.reachable).cloned();
-        nodes.addresses().iter().map(of).collect::<Option<_>>().context("a node does not answer")
+        nodes.addresses().iter().map(of).collect::<Option<_>>().context("a node is not responding")
     })
 }
 

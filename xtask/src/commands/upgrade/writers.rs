@@ -163,7 +163,7 @@ fn run_kvctl(program: &Path, address: &str, arguments: &[&str], writes: &Mutex<W
 impl Writes {
     pub(super) fn check_puts(&self, pairs: &Pairs) -> Result<()> {
         match self.keys.iter().find(|&key| pairs.get(key) != Some(key)) {
-            Some(key) => bail!("the acknowledged put of {key} is lost: found {:?}", pairs.get(key)),
+            Some(key) => bail!("the acknowledged put of {key} was lost: found {:?}", pairs.get(key)),
             None => Ok(()),
         }
     }
@@ -176,7 +176,7 @@ impl Writes {
         let expected = *increments..=increments + unknown_increments;
         ensure!(expected.contains(&counter), "the counter {name} is {counter}, expected {expected:?}");
         eprintln!(
-            "{name}: {} puts and {increments} increments were acknowledged, and none is lost",
+            "{name}: {} puts and {increments} increments were acknowledged, and none was lost",
             keys.len()
         );
         Ok(())
