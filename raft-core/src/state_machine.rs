@@ -116,6 +116,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Replaces the state by the state in a snapshot. The node may call this on a background thread.
     ///
-    /// # Errors The snapshot belongs to another state machine, or a newer binary wrote it. The node then stops.
+    /// # Errors
+    /// The snapshot belongs to another state machine, or a newer binary wrote it. The node then stops.
     fn restore(&mut self, reader: &mut dyn io::Read) -> Result<(), ApplyError>;
 }

@@ -160,7 +160,8 @@ impl<A: Application> Replica<Simple<A>> {
     /// Starts a replica. `application` is the state before the first command, and must be the same on all
     /// replicas. Returns before the cluster has a leader.
     ///
-    /// # Errors [`StartError`] if the directory or the address cannot be used, or if the application's types would
+    /// # Errors
+    /// [`StartError`] if the directory or the address cannot be used, or if the application's types would
     /// misread the data. A failed start can create or repair the directory, but changes nothing else in it.
     pub async fn start(options: Options, application: A) -> Result<Self, StartError> {
         Self::start_with(options, Simple(application)).await

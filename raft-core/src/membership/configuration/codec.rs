@@ -39,7 +39,8 @@ impl Configuration {
 
     /// Decodes a configuration. `bytes` must contain nothing else.
     ///
-    /// # Errors [`ConfigurationError`] names the invalid field. The bytes are corrupt, or a newer binary wrote them.
+    /// # Errors
+    /// [`ConfigurationError`] names the invalid field. The bytes are corrupt, or a newer binary wrote them.
     pub fn decode(bytes: &[u8]) -> Result<Self, ConfigurationError> {
         let mut reader = Reader { bytes, at: 0 };
         let version = reader.array::<1>("layout version")?[0];
