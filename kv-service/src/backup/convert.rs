@@ -1,4 +1,4 @@
-//! Writes a backup to a new file, in the format of `kvd` or in that of etcd.
+//! `kvd snapshot convert`: writes a backup to a new file in kvd's or etcd's format.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -40,7 +40,7 @@ pub enum Conversion {
 }
 
 impl Backup {
-    /// Whether clients must log in, and `root` has a password that etcd cannot check.
+    /// Whether authentication is enabled and etcd cannot verify `root`'s password hash.
     #[must_use]
     pub fn needs_root_password(&self) -> bool {
         let access = self.store.access();
@@ -70,9 +70,9 @@ pub fn convert(
     write_file(path, directory, |out| format::write(&contents, out))?;
     let (name, length) = (printable(&path.to_string_lossy()).into_owned(), contents.length());
     Ok(match conversion {
-        Conversion::ToKvd => format!("{name}: written as a backup of kvd, with {length} bytes"),
+        Conversion::ToKvd => format!("{name}: written as a kvd backup, with {length} bytes"),
         Conversion::ToEtcd { root_password } => format!(
-            "{name}: written as a snapshot of etcd, with {length} bytes\n\n{}",
+            "{name}: written as an etcd snapshot, with {length} bytes\n\n{}",
             advice(backup, length, root_password.is_some())
         ),
     })
@@ -104,7 +104,7 @@ pub(crate) fn checked_directory<'a>(source: &Path, path: &'a Path) -> Result<&'a
 /// Refuses a path in the source, and a path at which a rename would replace a pipe, a device or a link.
 fn check_path(source: &Path, path: &Path, directory: &Path) -> Result<(), BackupError> {
     let whole = directory.join(path.file_name().unwrap_or_default());
-    // In a container, the data directory can be the only place that lasts.
+    // In a container, the data directory can be the only persistent storage.
     let member = source.join(MEMBER);
     let source = if matches!(layout::Contents::of(source), layout::Contents::Nested | layout::Contents::Etcd)
     {
@@ -130,7 +130,7 @@ fn root_hash(backup: &Backup, password: Option<&Secret>) -> Result<Option<Passwo
         None => return Ok(None),
         Some(Secret(password)) => match bcrypt::hash(password, bcrypt::USUAL_COST) {
             None => format!(
-                "the new password of root has {} bytes (expected 1 to {}), or a zero byte",
+                "the new root password has {} bytes (expected 1 to {}), or contains a NUL byte",
                 password.len(),
                 bcrypt::PASSWORD_BYTES
             ),
@@ -179,7 +179,7 @@ fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
         "Restore it with etcdutl snapshot restore, and start etcd 3.5.18 or newer with --quota-backend-bytes={quota} or more.\n\
          etcd keeps the keys with their revisions and history, the leases, and the users and roles. It loses:\n\n  \
          the tokens, so clients log in again\n  \
-         the elapsed time of each lease, so its time to live starts again, rounded up to seconds\n  \
+         the elapsed time of each lease, so its TTL restarts, rounded up to seconds\n  \
          the ids of the cluster and its members, the alarms, and the sessions of kvctl and kv-client"
     );
     let users = lost_passwords(backup, has_root_password);
@@ -192,7 +192,7 @@ fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
         backup.origin.as_ref().map(|origin| origin.floor.after).filter(|used| *used > revision)
     {
         text += &format!(
-            "\n\nwarning: the cluster has used the revisions through {used}. So that etcd repeats none, restore with \
+            "\n\nwarning: the cluster has used the revisions through {used}. To keep etcd from reusing them, restore with \
              --bump-revision {} or more, and --mark-compacted",
             used - revision
         );

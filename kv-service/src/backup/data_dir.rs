@@ -77,7 +77,7 @@ fn load(dir: &Path, log: &Inspection<StdFs>, allowance: &Allowance) -> Result<(S
     let (mut store, snapshot, newer_damage) = newest_snapshot(dir, allowance)?;
     let last =
         replay(&mut store, snapshot.last, log, Some(allowance)).map_err(|reason| damaged(dir, reason))?;
-    // Only a log that continues the older snapshot shows that the damaged one is not needed.
+    // Only a log that continues the older snapshot shows that the corrupt one is not needed.
     if let Some(reason) = newer_damage.first().filter(|_| last == snapshot.last) {
         return Err(damaged(dir, reason));
     }
@@ -113,7 +113,8 @@ pub(crate) fn continue_with_log(
     }
 }
 
-const NAME_A_SOURCE: &str = "name a backup, a snapshot of etcd, a target that has a backup, or the data directory of a stopped node of kvd";
+const NAME_A_SOURCE: &str = "name a backup, an etcd snapshot, a continuous backup target, or the data directory of a \
+    stopped kvd node";
 pub(super) const CHECK_ACCESS: &str = "check that this user can read the directory";
 
 pub(super) fn lock(dir: &Path) -> Result<Option<File>, BackupError> {
@@ -173,7 +174,7 @@ fn replay(
             let next = last.index.next();
             if block.first_index() > next {
                 return Err(format!(
-                    "no snapshot or log has the entries from {next} to before {}",
+                    "log entries are missing: expected entry {next}, found {}",
                     block.first_index()
                 ));
             }

@@ -1,4 +1,4 @@
-//! The format of etcd's snapshots: a database, followed by its SHA-256 hash.
+//! etcd's snapshot format: a bbolt database followed by its SHA-256 hash.
 //!
 //! ```text
 //! bucket   key                                                 value

@@ -1,4 +1,4 @@
-//! Reads a backup, whatever its source and its format are.
+//! Loads a [`Backup`] from a kvd backup file, an etcd snapshot or a stopped node's data directory.
 
 use std::fmt;
 use std::fs::File;
@@ -31,7 +31,7 @@ pub struct Backup {
     pub(super) origin: Option<Origin>,
 }
 
-/// The moment of a continuous backup that a [`Backup`] is.
+/// The restore point in a continuous backup that a [`Backup`] was rebuilt from.
 #[derive(Clone, Debug)]
 pub(super) struct Origin {
     pub(super) cluster: String,
@@ -56,17 +56,17 @@ impl Backup {
         Self { is_of_etcd: true, ..Self::new(path, loaded, warnings) }
     }
 
-    /// Reads a backup, a snapshot of etcd, or the data directory of a stopped node, and verifies all of it. Needs as
+    /// Reads a backup, an etcd snapshot, or the data directory of a stopped node, and verifies all of it. Needs as
     /// much memory as a node that holds the same state.
     ///
     /// # Errors
-    /// [`BackupError`]: the file is not a backup, it is damaged, or it does not fit into the memory that the
+    /// [`BackupError`]: the file is not a backup, it is corrupt, or it does not fit into the memory that the
     /// container has left.
     pub fn read(path: &Path) -> Result<Self, BackupError> {
         Self::load_or_estimate_memory(path, true, None)
     }
 
-    /// Like [`read`](Self::read), but ignores the hash of a snapshot of etcd. A copy of `member/snap/db` has none.
+    /// Like [`read`](Self::read), but ignores the hash of an etcd snapshot. A copy of `member/snap/db` has none.
     ///
     /// # Errors
     /// See [`read`](Self::read).
@@ -119,7 +119,7 @@ impl Backup {
         Err(BackupError::Read { path: path.to_owned(), source })
     }
 
-    /// Chooses the reader for the kind of source. `keep` learns whether etcd has written it.
+    /// Chooses the reader for the kind of source. The argument of `keep` is whether etcd wrote the source.
     fn load(path: &Path, checks_hash: bool, keep: &dyn Fn(bool) -> Keep) -> Result<Self, BackupError> {
         if Contents::of(path) == Contents::Etcd {
             let directory = EtcdDirectory::open(path, None)?;
@@ -155,7 +155,11 @@ impl Backup {
         };
         let (loaded, mut warnings) = read.map_err(|error| read_error(path, found, error))?;
         if is_of_etcd && !checks_hash {
-            warnings.push("the hash was not checked, so damaged values stay undetected. A copy of member/snap/db can also lack the last writes".to_owned());
+            warnings.push(
+                "the hash was not checked, so corrupt values go undetected. A copy of member/snap/db can also lack the \
+                 last writes"
+                    .to_owned(),
+            );
         }
         Ok(Self { is_of_etcd, ..Self::new(path, loaded, warnings) })
     }

@@ -1,4 +1,4 @@
-//! The formats of a backup.
+//! Reads and writes the backup file format.
 //!
 //! ```text
 //! file   state | zeros up to a multiple of 512 bytes | SHA-256 of all bytes before [32]

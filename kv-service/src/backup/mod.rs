@@ -1,6 +1,6 @@
-//! Backups: files with the complete state of a store. `kvctl snapshot save` creates them, and
-//! `kvd snapshot restore` creates a new cluster from one, or from a snapshot of etcd. `kvd snapshot convert` changes
-//! their format.
+//! Backup and restore. A backup file holds the complete state of a store: `kvctl snapshot save` creates one, `kvd
+//! snapshot restore` creates a new cluster from it or from an etcd snapshot, and `kvd snapshot convert` translates
+//! between the two formats.
 
 pub(crate) mod continuous;
 pub(crate) mod convert;
@@ -44,13 +44,13 @@ pub enum BackupError {
     Read {
         /// The file.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The I/O error.
         source: io::Error,
     },
     /// The file is not a backup, or it is incomplete.
     #[error(
-        "{}: the length of {found} bytes is not that of a backup (expected a multiple of 512, and 32 more): copy the \
-         whole file, or create another backup with kvctl snapshot save",
+        "{}: invalid backup size of {found} bytes (expected a multiple of 512, plus 32): copy the whole file, or create \
+         another backup with kvctl snapshot save",
         path.display()
     )]
     Length {
@@ -59,7 +59,7 @@ pub enum BackupError {
         /// The length of the file in bytes.
         found: u64,
     },
-    /// The file is damaged.
+    /// The file is corrupt.
     #[error("{}: damaged: {reason}; use another backup", path.display())]
     Damaged {
         /// The file.
@@ -67,14 +67,14 @@ pub enum BackupError {
         /// What is wrong.
         reason: String,
     },
-    /// An object of a continuous backup is missing or damaged.
-    #[error("cannot restore this moment: {reason}")]
+    /// An object of a continuous backup is missing or corrupt.
+    #[error("cannot restore to this point: {reason}")]
     #[non_exhaustive]
     Incomplete {
-        /// The objects, and the newest moment that can be restored.
+        /// The affected objects, and the closest usable restore point.
         reason: String,
     },
-    /// A newer program has created the backup.
+    /// A newer release created the backup.
     #[error(
         "{}: the backup is intact, but has format {found}, and this program reads only formats up to {newest}; \
          nothing was changed: upgrade this program",
@@ -95,7 +95,7 @@ pub enum BackupError {
     Output {
         /// The file.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The I/O error.
         source: io::Error,
     },
     /// The options of a restore or a conversion contradict each other or the backup.
@@ -124,7 +124,7 @@ pub enum BackupError {
         doing: &'static str,
         /// The directory.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The I/O error.
         source: io::Error,
     },
     /// The log or the snapshot cannot be written.

@@ -10,7 +10,7 @@ use crate::store::MAX_COUNTED;
 #[non_exhaustive]
 pub struct RestoreOptions {
     /// The name and the peer address of each member, including this node. All of them must restore the same file with
-    /// the same options. With this list, a backup of `kvd` keeps its revisions, as a snapshot of etcd always does.
+    /// the same options. With this list, a kvd backup keeps its revisions, as an etcd snapshot always does.
     pub initial_cluster: Vec<(String, String)>,
     /// Only nodes with the same token form a cluster.
     pub token: String,
@@ -18,7 +18,7 @@ pub struct RestoreOptions {
     pub bump_revision: u64,
     /// No lease expires for this time after the start of the cluster, unless it is renewed.
     pub hold_leases: Duration,
-    /// Whether a new directory gets its data below the directory `member`, as under `kvd etcd`. A backup of a cluster
+    /// Whether a new directory gets its data below the `member` directory, as under `kvd etcd`. A backup of a cluster
     /// version below 5 never does.
     pub nests: bool,
     /// Whether the new cluster starts as after a compaction at the newest revision.
@@ -53,7 +53,7 @@ impl RestoreOptions {
                  --initial-advertise-peer-urls)"
             )),
             None if !names.is_empty() => {
-                Err(format!("--initial-cluster has no member {name}: correct it or --name"))
+                Err(format!("--initial-cluster has no member {name}: correct the list or --name"))
             }
             _ => Ok(()),
         }

@@ -1,4 +1,4 @@
-//! Creates the data directory of a member of a new cluster from a backup.
+//! `kvd snapshot restore`: turns a backup into the data directory for a member of a new cluster.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -22,14 +22,14 @@ use crate::store::{MIN_SKIPPED, Stats, Store, VERSION_5};
 use crate::tasks::retention::used_bytes;
 
 pub(super) const OLD_CLUSTER: &str =
-    "Make sure that no node of the old cluster runs. Its clients would still find it.";
+    "Make sure that no node of the old cluster runs, or clients could still connect to it.";
 
 /// Lua prints numbers with 14 digits.
 pub(super) const LONG_REVISION: u64 = 10_u64.pow(14);
 
 /// `kvd recover` takes the flag alone, whereas a restore also needs `--mark-compacted`.
-pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which clients in Lua corrupt. For \
-    such clients, choose a shorter jump with --bump-revision, such as 1000000000";
+pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which Lua clients corrupt. \
+    For such clients, choose a smaller jump with --bump-revision, such as 1000000000";
 
 /// The Raft term in which the restored cluster starts.
 const TERM: Term = Term(1);
@@ -69,7 +69,7 @@ pub fn restore(backup: Backup, node: &NewNode) -> Result<Restored, BackupError> 
     create(&node.dir, false, |_, unfinished| write(&store, node, unfinished))
 }
 
-/// Like [`restore`], with options. A snapshot of etcd keeps its revisions and its history.
+/// Like [`restore`], with options. An etcd snapshot keeps its revisions and its history.
 /// Returns instructions for the operator.
 ///
 /// # Errors
@@ -135,7 +135,7 @@ pub fn restore_with(
     Ok(text)
 }
 
-/// Makes a moment that is restored with the options of `etcdutl` start after all revisions in its target.
+/// For a point-in-time restore with `etcdutl` flags, bumps the revision past every revision in the backup target.
 fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOptions {
     let mut options = options.clone();
     let floor = backup.origin.as_ref().map(|origin| origin.floor);
@@ -153,7 +153,7 @@ fn after_used_revisions(backup: &Backup, options: &RestoreOptions) -> RestoreOpt
     options
 }
 
-/// A time that a right clock has passed, or `None` if the new revision does not depend on the clock.
+/// The earliest plausible current time, or `None` if the new revision does not depend on the clock.
 fn time_for_revision(backup: &Backup, options: &RestoreOptions) -> Option<u64> {
     match &backup.origin {
         _ if options.bump_revision > 0 || options.initial_cluster.len() > 1 => None,
@@ -215,12 +215,12 @@ pub(super) fn create<T>(
         return Err(BackupError::Options { reason });
     }
     if nests && contents == Contents::Nothing {
-        layout::nest(dir).map_err(failed("create the directory member"))?;
+        layout::nest(dir).map_err(failed("create the member directory"))?;
     }
     let data = layout::data(dir);
     let restored = fill(&data, write)?;
     if data != dir {
-        layout::mark(dir).map_err(failed("complete the directory member"))?;
+        layout::mark(dir).map_err(failed("complete the member directory"))?;
     }
     Ok(restored)
 }

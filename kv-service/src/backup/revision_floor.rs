@@ -1,11 +1,11 @@
-//! The revisions with which a restored or recovered cluster can start.
+//! Chooses the first revision of a restored or recovered cluster, so that no revision is ever reused.
 
 use crate::config::time::Time;
 use crate::store::journal::Moment;
 use crate::store::wall_clock::TOLERANCE_MS;
 use crate::store::{EARLIEST_MS, MIN_SKIPPED};
 
-/// Only the clock keeps the revisions of two restores apart. Warns if it shows a time before `needed_ms`.
+/// Warns if the clock is behind `needed_ms`, because only the clock keeps the revisions of two restores distinct.
 pub(crate) fn warning_of_clock(now_ms: u64, needed_ms: u64) -> Option<String> {
     let needed_ms = needed_ms.max(EARLIEST_MS);
     (now_ms + TOLERANCE_MS < needed_ms).then(|| {
@@ -18,7 +18,7 @@ pub(crate) fn warning_of_clock(now_ms: u64, needed_ms: u64) -> Option<String> {
     })
 }
 
-/// Two revisions after all that the clusters of a target have used.
+/// Lower bounds for the first revision of a cluster restored from a continuous backup.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RevisionFloor {
     /// The highest revision in the target.

@@ -1,7 +1,7 @@
 //! `kvd snapshot restore --salvage`: creates a new cluster from the intact part of a corrupt data directory.
 //!
-//! The keys are those of the newest intact snapshot, and of the log up to its first corruption. Later entries stay out
-//! even if they are intact, because their transactions would run on another state than their clients saw.
+//! The keys are those of the newest intact snapshot, and of the log up to its first corruption. Later entries are dropped
+//! even if they are intact, because their transactions would run on a different state from the one their clients saw.
 //!
 //! Invariant (rules never go back): the users and roles are the newest that the node has saved. Otherwise the loss of an
 //! entry could disable authentication.
@@ -96,8 +96,8 @@ impl Salvaged {
     pub(crate) fn read(source: &Path, destination: &Path) -> Result<Self, BackupError> {
         if !matches!(Contents::of(source), Contents::Flat | Contents::Nested) {
             source.metadata().map_err(|error| unusable(source, error, CHECK_ACCESS))?;
-            let problem = "is not a readable data directory of kvd";
-            return Err(unusable(source, problem, "--salvage works with no other source"));
+            let problem = "is not a readable kvd data directory";
+            return Err(unusable(source, problem, "--salvage works only on a data directory"));
         }
         if resolved(destination).starts_with(resolved(source)) {
             let reason = format!("--salvage never writes to {}: choose a --dir outside it", source.display());
@@ -221,7 +221,7 @@ fn keep_newest_access(
         }
         Ok(_) => Ok(None),
         Err(error) if is_corruption(&error) => {
-            let advice = "check the users and roles, which are those of the kept entries";
+            let advice = "check the users and roles, which reflect only the salvaged entries";
             problems.insert(0, format!("{}: {error}: {advice}", path.display()));
             Ok(None)
         }

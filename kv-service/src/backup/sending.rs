@@ -1,7 +1,8 @@
-//! Passes a backup in parts to its reader: a client, or the target of a continuous backup.
+//! Streams a backup in chunks to a client or to a continuous backup target.
 //!
-//! A slow reader keeps a copy of the store alive. If that copy needs too much memory, the rest of the backup goes to a
-//! *spool*, a file without a name in the data directory. The copy then ends, and the reader continues at its own speed.
+//! A slow reader pins a copy-on-write view of the store. If that view needs too much memory, the rest of the backup is
+//! written to a *spool*, an unlinked file in the data directory. The view is then freed, and the reader continues from
+//! the spool.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -25,8 +26,8 @@ const SPARE_LENGTHS: u64 = 3;
 /// The spool is synced after this many bytes, so that it neither delays the log nor fills the page cache.
 const SYNCED_BYTES: u64 = 4 << 20;
 
-const READER_TOO_SLOW: &str = "the backup is read more slowly than the keys change, and neither the memory nor the disk of the \
-    node has room for its rest: read faster, or free four times the size of the backup on that disk";
+const READER_TOO_SLOW: &str = "the backup is being read too slowly, and the node lacks the memory and disk space to \
+    buffer it: read faster, or free four times the backup's size on the node's disk";
 
 pub(crate) struct Sending<'a> {
     part: Vec<u8>,
@@ -81,7 +82,7 @@ impl<'a> Sending<'a> {
             }
             if let Some(mut spool) = self.spool.take() {
                 if let Err(error) = spool.push(&part) {
-                    tracing::warn!(%error, "cannot keep a backup on the disk, so its copy of the store stays in memory");
+                    tracing::warn!(%error, "cannot spool the backup to disk; keeping it in memory");
                     self.has_failed_spool = true;
                     // The reader can stall, and the copy must not wait for that.
                     spool.drain(|part| self.deliver(part))?;
@@ -129,10 +130,7 @@ impl Spool {
         let path = dir.join(format!("backup-{:016x}.tmp", rand::random::<u64>()));
         let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path).ok()?;
         fs::remove_file(path).ok()?;
-        tracing::info!(
-            bytes = length,
-            "a backup is read more slowly than the keys change, so its rest waits on the disk"
-        );
+        tracing::info!(bytes = length, "a backup is being read slowly; spooling the rest to disk");
         Some(Self { file, parts: VecDeque::new(), sent: 0, written: 0 })
     }
 

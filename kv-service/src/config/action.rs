@@ -1,4 +1,4 @@
-//! What a command line asks `kvd` to do.
+//! Parses the `kvd` command line into an [`Action`]: a subcommand with its arguments.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -200,7 +200,8 @@ fn check_shared_time(restore: &RestoreArgs, flags: &ArgMatches) -> Result<(), St
     match restore.moment.to_time.filter(|_| is_relative && restore.members.len() > 1) {
         None => Ok(()),
         Some(time) => Err(format!(
-            "--to-time counts from now, so each member would restore another moment: use --to-time {} on all members",
+            "--to-time counts from now, so each member would restore a different point in time: use --to-time {} on all \
+             members",
             Time::of(time)
         )),
     }

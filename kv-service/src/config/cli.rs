@@ -76,7 +76,7 @@ pub enum Command {
 #[derive(Clone, Debug, Args)]
 #[command(args = ExtraSettings::flags())]
 pub struct RunArgs {
-    /// The option with the path of the settings file.
+    /// The option with the path of the config file.
     #[command(flatten)]
     pub file: FileArg,
     /// The settings of the node as flags.
@@ -84,7 +84,7 @@ pub struct RunArgs {
     pub settings: Settings,
 }
 
-/// The option for the settings file.
+/// The option for the config file.
 #[derive(Clone, Debug, Args)]
 pub struct FileArg {
     /// TOML config file whose keys are the flag names. Flags override environment variables, which override the file
@@ -95,7 +95,7 @@ pub struct FileArg {
 /// The command line of `kvd recover`.
 #[derive(Clone, Debug, Args)]
 pub struct RecoverArgs {
-    /// The option with the path of the settings file. This command uses only the data directory and the
+    /// The option with the path of the config file. This command uses only the data directory and the
     /// certificates from the file.
     #[command(flatten)]
     pub file: FileArg,
@@ -114,7 +114,7 @@ pub struct RecoverArgs {
     pub others_are_lost: bool,
 }
 
-/// Further options of [`Command::Recover`].
+/// Additional options of [`Command::Recover`].
 #[derive(Clone, Debug, Default, Args)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]

@@ -18,29 +18,29 @@ use super::{
 pub struct Invocation {
     /// The subcommand with its settings.
     pub command: Command,
-    /// The further settings of `kvd run` and `kvd config`.
+    /// The additional settings of `kvd run` and `kvd config`.
     pub extra: ExtraSettings,
-    /// The further options of `kvd snapshot`.
+    /// The additional options of `kvd snapshot`.
     pub restore: RestoreArgs,
     /// The options of `kvd snapshot convert`, whose `command` verifies the source.
     pub convert: Option<ConvertArgs>,
-    /// The options of `kvd snapshot list` and its like, whose `command` verifies the target.
+    /// The options of `kvd snapshot list` and `plan-undo`, whose `command` verifies the target.
     #[doc(hidden)]
     pub listing: ListingArgs,
-    /// The further options of `kvd recover`.
+    /// The additional options of `kvd recover`.
     pub recover: ExtraRecoverArgs,
     sources: Sources,
     memory_warning: Option<String>,
 }
 
-/// What a [`Verify`](super::SnapshotCommand::Verify) does instead of its usual work, or in addition.
+/// Options for the subcommands that are represented as a [`Verify`](super::SnapshotCommand::Verify).
 #[doc(hidden)]
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ListingArgs {
     /// Whether the command is `kvd snapshot list`.
     pub reads_only_names: bool,
-    /// The limit for the age of the newest moment.
+    /// The maximum age of the latest restore point.
     pub max_age: Option<Duration>,
     /// The options of `kvd snapshot plan-undo`.
     pub undo: Option<UndoArgs>,
@@ -48,7 +48,7 @@ pub struct ListingArgs {
 
 impl Invocation {
     /// Parses a command line, which starts with the name of the program. Reads the environment
-    /// variables and the settings file. `kvd etcd`, and a program with the name `etcd`, give [`Command::Run`].
+    /// variables and the config file. `kvd etcd`, and a program with the name `etcd`, give [`Command::Run`].
     ///
     /// # Errors
     /// The command line or the file is invalid, or the user has requested help. The error contains
@@ -58,7 +58,7 @@ impl Invocation {
     }
 
     /// Spreads an action over the released fields. The subcommands that [`SnapshotCommand`] lacks were released as a
-    /// `Verify` with further options.
+    /// `Verify` with additional options.
     fn of(CommandLine { action, sources }: CommandLine) -> Result<Self, clap::Error> {
         let extra = action.node().map(|node| node.extra.clone()).unwrap_or_default();
         let mut restore = RestoreArgs::default();
@@ -150,12 +150,12 @@ impl Invocation {
         warnings
     }
 
-    /// Returns the settings of `kvd run` or `kvd config` as the text of a settings file. A comment
+    /// Returns the settings of `kvd run` or `kvd config` as the text of a config file. A comment
     /// in each line shows the origin of the value.
     ///
     /// `config` is the configuration that results from the settings, or `None` if the settings are invalid.
     /// An address that the user has not set is derived from other settings, and appears commented out. If the
-    /// user edits the output and uses it as a settings file, the address is derived from the new values.
+    /// user edits the output and uses it as a config file, the address is derived from the new values.
     ///
     /// # Panics
     /// Panics in debug builds if the subcommand is neither `kvd run` nor `kvd config`.
@@ -199,14 +199,14 @@ impl Deref for Settings {
     type Target = DataDir;
 
     fn deref(&self) -> &DataDir {
-        &self.directory
+        &self.folder
     }
 }
 
 #[doc(hidden)]
 impl DerefMut for Settings {
     fn deref_mut(&mut self) -> &mut DataDir {
-        &mut self.directory
+        &mut self.folder
     }
 }
 
@@ -215,14 +215,14 @@ impl Deref for RecoverArgs {
     type Target = DataDir;
 
     fn deref(&self) -> &DataDir {
-        &self.directory
+        &self.folder
     }
 }
 
 #[doc(hidden)]
 impl DerefMut for RecoverArgs {
     fn deref_mut(&mut self) -> &mut DataDir {
-        &mut self.directory
+        &mut self.folder
     }
 }
 

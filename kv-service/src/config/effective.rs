@@ -23,7 +23,7 @@ fn line(setting: &Arg, sources: &Sources, extra: &ExtraSettings, config: Option<
     let toml = |values| one_line(&Kind::of(setting).toml(values));
     let with_origin = |text: String, origin: &str| format!("{text:<ORIGIN_COLUMN$}  # {origin}\n");
     if name == "discard-v2-keys" && !sources.is_set("discard_v2_keys") {
-        // Consent to one takeover is no default for a config file.
+        // This flag confirms a one-time data loss, so do not suggest it for a config file.
         String::new()
     } else if let ("memory-limit", Some(Limit::OfSystem(bytes))) = (name, extra.memory) {
         with_origin(format!("# {name} = {bytes}"), "the limit of the cgroup or of the machine")

@@ -22,7 +22,7 @@ const MAX_THREADS: u64 = 1024;
 /// A mistake on a Friday evening can be undone on Monday.
 pub(super) const DEFAULT_BACKUP_RETENTION: Duration = Duration::from_hours(72);
 
-/// Further settings of a node. Unlike [`Settings`](super::Settings), this type can get new fields.
+/// Additional settings of a node. Unlike [`Settings`](super::Settings), this type can get new fields.
 #[derive(Clone, Debug, Args)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
@@ -137,7 +137,7 @@ const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// The sizes with their least, usual and largest plausible values, in bytes.
+/// The minimum, typical and maximum plausible value of each size setting, in bytes.
 pub(super) const SIZES: &[(&str, u64, u64, u64)] = &[
     ("memory_limit", 128 * MIB, 16 * GIB, 16384 * GIB),
     ("max_request_bytes", KIB, 2 * MIB, 10 * MIB),
@@ -148,7 +148,7 @@ pub(super) const SIZES: &[(&str, u64, u64, u64)] = &[
     ("log_segment", 64 * KIB, 64 * MIB, 4 * GIB),
 ];
 
-/// The times with their least, usual and largest plausible values.
+/// The minimum, typical and maximum plausible value of each duration setting.
 pub(super) const TIMES: &[(&str, Duration, Duration, Duration)] = &[
     ("backup_retention", Duration::from_mins(10), Duration::from_hours(72), Duration::MAX),
     ("token_ttl", Duration::from_secs(1), Duration::from_mins(5), Duration::from_hours(30 * 24)),

@@ -1,4 +1,4 @@
-//! Reads the settings file, which is a TOML file. The keys in the file are the names of the flags.
+//! Reads the TOML config file, whose keys are the flag names.
 //!
 //! ```toml
 //! name = "n1"
@@ -22,7 +22,7 @@ use toml::de::{DeTable, DeValue};
 use super::values::lenient;
 use super::{ByteSize, Settings};
 
-/// The settings that a settings file contains.
+/// The settings that a config file contains.
 #[derive(Debug)]
 pub(super) struct SettingsFile(Vec<Entry>);
 
@@ -34,7 +34,7 @@ struct Entry {
     values: Vec<String>,
 }
 
-/// The reason why a settings file is invalid.
+/// The reason why a config file is invalid.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FileError {
@@ -43,10 +43,10 @@ pub enum FileError {
     Read {
         /// The file.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The settings file is not a valid TOML file.
+    /// The config file is not a valid TOML file.
     #[error("{place}: {reason}")]
     Syntax {
         /// The line in which the TOML parser found the error.
@@ -90,7 +90,7 @@ pub enum FileError {
     },
 }
 
-/// The position of a line in a settings file.
+/// The position of a line in a config file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     /// The file.
@@ -265,7 +265,7 @@ impl Entry {
     }
 }
 
-/// Names the characters of web pages and word processors that look like those of TOML, if a line has any.
+/// Returns a hint if a line has Unicode lookalikes of TOML syntax, as pasted from a web page or word processor.
 fn lookalike(line: &str) -> &'static str {
     if line.contains(|character: char| character.is_whitespace() && !character.is_ascii()) {
         "; the line contains a no-break space: replace it with a normal space"

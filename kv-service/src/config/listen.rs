@@ -1,4 +1,4 @@
-//! The settings of the ports: their URLs, their certificates, and the callers that they accept.
+//! Declares and validates the listener settings: URLs, TLS certificates, and which clients and peers are accepted.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -230,7 +230,7 @@ impl NetworkConfig {
         let urls = self.client_listeners();
         let uses_tls = urls.iter().chain(&self.listen.listen_metrics).any(Url::is_encrypted);
         if uses_tls && self.listen.client_cert_users && tls.authority.is_none() {
-            return needs("--client-cert-users", "an authority for the client port: add --client-ca");
+            return needs("--client-cert-users", "a CA for the client port: add --client-ca");
         }
         let has_own_urls = !self.listen.listen_client.is_empty();
         Port { name: "client", urls, has_own_urls, tls, uses_tls, callers }
@@ -252,10 +252,7 @@ impl NetworkConfig {
             tls.checks_caller_address = !self.listen.peer_any_address;
         } else if tls.identity.is_none() && self.listen.peer_self_signed {
             if tls.authority.is_some() {
-                return needs(
-                    "--peer-ca",
-                    "--peer-cert, because no authority signs a self-signed certificate",
-                );
+                return needs("--peer-ca", "--peer-cert, because no CA signs a self-signed certificate");
             }
             tls.servers = Servers::Unverified;
         }
@@ -285,7 +282,7 @@ impl Port {
     pub(crate) fn sockets(&self) -> Vec<(Address, Vec<Url>)> {
         let mut sockets = Vec::<(Address, Vec<Url>)>::new();
         for url in &self.urls {
-            // etcd's `localhost` is the address of IPv4, even if the resolver lists that of IPv6 first.
+            // In etcd, `localhost` means the IPv4 address, even if the resolver lists IPv6 first.
             let address = match url.address().as_str().strip_prefix("localhost:").map(str::parse) {
                 Some(Ok(number)) if self.has_own_urls => SocketAddr::from(([127, 0, 0, 1], number)).into(),
                 _ => url.address().clone(),
@@ -301,7 +298,7 @@ impl Port {
         sockets
     }
 
-    /// Whether the settings refuse some certificates of the authority.
+    /// Whether an allowlist or a CRL rejects some certificates that the CA signed.
     fn is_restricted(&self) -> bool {
         self.has_allowed_names() || self.tls.revocations.is_some()
     }
@@ -320,7 +317,7 @@ impl Port {
         }
         if self.is_restricted() && !(self.uses_tls && self.tls.authority.is_some()) {
             let found = format!("a list of allowed names or revoked certificates for the {name} port");
-            return needs(found, format!("a URL with TLS, and an authority in --{name}-ca"));
+            return needs(found, format!("a URL with TLS, and a CA in --{name}-ca"));
         }
         Ok(self)
     }

@@ -1,4 +1,4 @@
-//! The command lines of `kvd snapshot` that only read a continuous backup.
+//! The arguments of `kvd snapshot list` and `plan-undo`, which read a continuous backup.
 
 use std::path::PathBuf;
 use std::time::Duration;

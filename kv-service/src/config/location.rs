@@ -35,12 +35,14 @@ impl Location {
         if name.is_empty()
             || !parts.iter().chain([&name]).all(|part| is_plain(part) && ![".", ".."].contains(part))
         {
-            return Err("has an unusable bucket or prefix (expected letters, digits, -, ., _ and =; the endpoint and the \
-                        keys belong in the variables AWS_…)"
-                .to_owned());
+            return Err(
+                "has an invalid bucket or prefix (expected letters, digits, -, ., _ and =; the endpoint and credentials \
+                 belong in the AWS_… environment variables)"
+                    .to_owned(),
+            );
         }
         if !cfg!(feature = "s3") {
-            return Err("is a bucket, but this program was built without the feature s3".to_owned());
+            return Err("is a bucket, but this binary was built without the s3 feature".to_owned());
         }
         Ok(Self::Bucket { name: name.to_owned(), prefix: parts.join("/") })
     }

@@ -19,7 +19,7 @@ use tracing_subscriber::fmt::format::{DefaultFields, Format, Json, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The name of the event with which a node ends. In etcd's log, it has the level `fatal`, for which scripts wait.
+/// The name of the event logged when a node fails. In etcd's format it gets the level `fatal`, which scripts watch for.
 pub const FATAL: &str = "fatal";
 
 /// The format of log lines.
@@ -49,7 +49,7 @@ pub fn start_as_etcd(filter: &str, format: LogFormat) -> Result<(), ParseError> 
 }
 
 /// Writes a line to standard error after those of the log, and waits for it unless that output is stuck. Unlike
-/// `eprintln!`, the call never panics, so it suits the last words of a process.
+/// `eprintln!`, the call never panics, so it suits a final message before exit.
 pub fn write_line(text: &str) {
     log_queue::push(format!("{text}\n").into_bytes());
     log_queue::flush();
@@ -141,7 +141,7 @@ const fn etcd_level(level: Level) -> &'static str {
     }
 }
 
-/// The targets of released programs, after `kv_service::`, with the modules that write their messages.
+/// Maps the log targets of earlier releases, without `kv_service::`, to the current modules.
 const MOVED_TARGETS: &[(&str, &str)] = &[
     ("archive", "backup::continuous"),
     ("backup::continuous::target::folder", "backup::continuous::target::directory"),
@@ -177,7 +177,7 @@ const MOVED_TARGETS: &[(&str, &str)] = &[
     ("wall_clock", "store::wall_clock"),
 ];
 
-/// Replaces the targets of released programs in a filter.
+/// Rewrites the log targets of earlier releases in a filter.
 fn with_current_targets(filter: &str) -> String {
     let current = |part: &str| {
         let (target, rest) = part.split_at(part.find(['=', '[']).unwrap_or(part.len()));

@@ -1,4 +1,4 @@
-//! Finds the limit of the memory of the node.
+//! Determines the node's memory limit from `--memory-limit`, the cgroup or the machine.
 
 use super::{ByteSize, ExtraSettings};
 use crate::memory::{Limit, system};

@@ -1,4 +1,4 @@
-//! The configuration of a node. The program checks the configuration before it changes any file.
+//! Node configuration, which is validated before any file is changed.
 //!
 //! [`Settings`], [`ExtraSettings`] and [`ListenSettings`] declare the settings. Their values come from flags,
 //! environment variables, a config file and defaults. [`Config`] is the validated form of [`Settings`].
@@ -6,8 +6,8 @@
 //! All nodes of a cluster can use the same settings, except for the name, the directory and the
 //! addresses.
 
-// Those types are released, so they stop here. The rest of the crate sees an `Action` and a `NodeConfig`. To add a
-// setting, declare it in `extra`, resolve it in `node`, and read it where it takes effect.
+// Those types are frozen public API, so only this module uses them. The rest of the crate sees an `Action` and a
+// `NodeConfig`. To add a setting, declare it in `extra`, resolve it in `node`, and read it where it takes effect.
 
 mod action;
 mod cli;
@@ -83,7 +83,7 @@ pub(crate) use sources::{CommandLine, Sources};
 use crate::limits::MAX_REQUEST_FRAME_BYTES;
 use crate::tasks::retention::Limits;
 
-/// The checked options of a node.
+/// The validated configuration of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The name of the node, which is unique in its cluster.
@@ -103,11 +103,11 @@ pub struct Config {
     pub join: Vec<Address>,
     /// The certificates, or `None` for connections without encryption.
     pub encryption: Option<Encryption>,
-    /// The time limit of a request whose client sets none.
+    /// The timeout of a request whose client sets none.
     pub request_timeout: Duration,
     /// The maximum number of connected clients.
     pub max_clients: u32,
-    /// The memory for the requests, answers, streams and watches of all clients together, in bytes. The
+    /// The memory for the requests, responses, streams and watches of all clients together, in bytes. The
     /// node adds 64 MiB that long requests cannot use.
     pub request_memory: usize,
     /// The limits for the size of the store, and for the size and the age of its history.
@@ -213,8 +213,8 @@ pub enum ConfigError {
     },
     /// The `--join` list does not contain this node.
     #[error(
-        "--join lists {} (expected also this node's peer address, {own}): use the same list on all nodes that form a \
-         new cluster. To join an existing cluster, add --join-existing",
+        "--join lists {} but not this node's peer address, {own}: use the same list on all nodes that form a new \
+         cluster. To join an existing cluster, add --join-existing",
         list(.join)
     )]
     NotInJoinList {

@@ -1,4 +1,4 @@
-//! The options that select a moment of a continuous backup.
+//! `--to-revision` and `--to-time`, the options for a point-in-time restore.
 
 use std::time::SystemTime;
 
@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::config::time;
 
-/// Selects a moment of a continuous backup. Without an option, the moment is the newest one.
+/// Selects a restore point in a continuous backup. The default is the latest.
 #[derive(Clone, Debug, Default, Args)]
 #[command(about = None, long_about = None, next_help_heading = "Continuous backup options")]
 #[non_exhaustive]

@@ -86,7 +86,7 @@ impl NodeConfig {
         Limit::fit(self.memory.limit, self.log.segment_bytes as usize, 64) as u64
     }
 
-    /// A node on trial keeps the flat layout, which the previous release opens.
+    /// A node with `--upgrade-trial` keeps the flat layout, which the previous release opens.
     pub(crate) fn takeover(&self) -> TakeoverConfig {
         let is_on_tmpfs = self.memory.limit.is_some_and(|limit| limit.includes(&self.dir));
         TakeoverConfig {
@@ -356,7 +356,7 @@ pub(crate) struct Profile {
     pub(crate) client_urls: Vec<String>,
     /// The number of learners at which etcd's call `MemberAdd` refuses another one.
     pub(crate) max_learners: Option<usize>,
-    /// Whether a new node that lists only itself creates its cluster without regard to callers.
+    /// Whether a single node bootstraps immediately, even if another cluster expects a member at its address.
     pub(crate) creates_at_once: bool,
     /// Whether the data directory has other addresses for this member than its settings.
     pub(crate) has_moved: bool,

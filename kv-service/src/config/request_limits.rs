@@ -5,9 +5,9 @@ use kv_client::command::{Limits, MAX_COMMAND_BYTES, MAX_OPERATIONS, MAX_VALUE_BY
 /// The limits that the operator sets. The node that receives a request from a client checks them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RequestLimits {
-    /// The length of a write of the etcd API. Without it, the limits of the native protocol apply.
+    /// The maximum size of an etcd API write. If unset, the native protocol's limits apply.
     pub(crate) max_request_bytes: Option<usize>,
-    /// The length of a transaction of the etcd API, as etcd counts it.
+    /// The maximum number of operations in an etcd API transaction, counted as etcd does.
     pub(crate) max_txn_ops: Option<usize>,
 }
 

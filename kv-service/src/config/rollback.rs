@@ -66,7 +66,7 @@ impl RollbackCommand {
             (_, []) => return Err(usage_error("name the export files first, and etcd's flags after them")),
             (Self::Export { .. }, [file]) => RollbackStep::Export(file.into()),
             (Self::Export { .. }, _) => {
-                return Err(usage_error(format!("{count} files are named (expected one)")));
+                return Err(usage_error(format!("got {count} output files (expected one)")));
             }
             (Self::Install { .. }, _) => RollbackStep::Install(files.iter().map(PathBuf::from).collect()),
         };

@@ -1,7 +1,7 @@
 //! Defines the settings of a node: their names, values, defaults and descriptions.
 //!
 //! Each field of [`Settings`] defines one setting, with its flag and its environment variable. The
-//! settings file uses the names of the flags. `kvd config` prints all settings.
+//! config file uses the names of the flags. `kvd config` prints all settings.
 
 use std::env;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Combines the sources of the settings: flags, environment variables, a settings file and
+//! Combines the sources of the settings: flags, environment variables, a config file and
 //! defaults. Each source in this list has priority over the next source.
 //!
 //! `clap` applies flags, environment variables and defaults in this order, but does not support a
@@ -98,7 +98,7 @@ impl CommandLine {
         Self::new(matches, None, Some(translation))
     }
 
-    /// Turns the command line that starts a node of etcd into the one that recovers it, with these further flags.
+    /// Turns the command line that starts a node of etcd into the one that recovers it, with these additional flags.
     fn recovering(self, flags: Vec<OsString>) -> Result<Self, clap::Error> {
         let Action::Run(mut node) = self.action else { unreachable!("the translation is for kvd run") };
         node.purpose = Purpose::Repair;

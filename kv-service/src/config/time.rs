@@ -1,4 +1,4 @@
-//! Writes times, and reads them as people and programs write them.
+//! Formats timestamps, and parses the forms that `--to-time` accepts: dates with a time zone, Unix time and "20m ago".
 
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -59,7 +59,7 @@ impl Time {
         Self(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
     }
 
-    /// Some file servers refuse colons in names.
+    /// Formats the time for a file name, without the colons that some file servers reject.
     pub(crate) fn in_name(&self) -> String {
         self.to_string().replace(':', "")
     }
@@ -74,7 +74,7 @@ pub(crate) fn shown(moment: Moment) -> String {
     format!("revision {} at {}", moment.revision, Time(moment.time_ms))
 }
 
-/// Returns the distance if the text counts from now, as "20m ago" does.
+/// Parses a relative time such as "20m ago".
 pub(crate) fn age(text: &str) -> Option<Duration> {
     let text = text.trim().to_ascii_lowercase();
     let distance =
@@ -178,7 +178,7 @@ impl Parts {
         }
     }
 
-    /// Only the order year, month, day has one meaning.
+    /// Accepts only year-month-day, the one unambiguous order.
     fn add_date(&mut self, date: &str) -> Option<()> {
         let plain = date.replace(['-', '/'], "");
         if plain.len() != 8 || digits(date.get(..4)?).is_none() {

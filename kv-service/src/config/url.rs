@@ -1,4 +1,4 @@
-//! The URLs of ports: an address, and whether its connections are encrypted.
+//! Listen and advertise URLs, each an address plus whether it uses TLS.
 
 use std::fmt;
 use std::str::FromStr;

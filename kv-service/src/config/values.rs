@@ -1,4 +1,4 @@
-//! Accepts the values of settings as people write them, and shows them in their clean form.
+//! Trims stray whitespace from setting values, and normalises them for `kvd config`.
 
 use std::any::TypeId;
 use std::convert::Infallible;

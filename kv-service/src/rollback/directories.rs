@@ -1,4 +1,4 @@
-//! Locates and locks a member's data directory and WAL directory.
+//! Locates and locks a member's data directory and WAL directory for a rollback to etcd.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -97,7 +97,7 @@ impl Directories {
         Fence::of(&self.wal())
     }
 
-    /// Gives a new file or tree to the node's user, and makes it durable.
+    /// Recursively chowns a new file or directory to the node's user, and fsyncs it.
     pub(super) fn hand_over(&self, path: &Path) -> io::Result<()> {
         let (user, group) = self.owner;
         let found = path.symlink_metadata()?;

@@ -1,4 +1,4 @@
-//! Turns an export into a `member` directory with etcd's own tool.
+//! Runs `etcdutl snapshot restore` to turn a rollback export into etcd's `member` directory.
 
 use std::env;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! The format of an export.
+//! The file that `kvd rollback export` writes: one member's log position and data.
 //!
 //! ```text
 //! kvd rollback export 1\n

@@ -1,4 +1,4 @@
-//! Reads the position of the member on which the command runs. Changes no file.
+//! Reads the local member's log position and membership from its etcd or kvd files, for a rollback. Changes nothing.
 
 use std::fs;
 use std::path::Path;
@@ -21,7 +21,7 @@ use crate::node::data_dir::{DataDirectory, SmallFile, superseded_file};
 use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_LOG};
 use crate::takeover::fence::Fence;
 
-/// Also returns kvd's data, if the member has swapped.
+/// Also returns kvd's data, if the member has migrated.
 pub(super) fn examine(
     directories: &Directories,
     settings: &RollbackConfig,
@@ -39,8 +39,8 @@ pub(super) fn examine(
 
 fn no_data(dir: &Path) -> String {
     format!(
-        "{} has no member's data: check --data-dir. If the data is lost, roll back the other members, and replace this \
-         one under etcd",
+        "{} contains no member data: check --data-dir. If the data is lost, roll back the other members, and replace \
+         this one under etcd",
         dir.display()
     )
 }

@@ -1,7 +1,8 @@
-//! Returns the stopped members of a cluster to etcd: `kvd rollback`.
+//! `kvd rollback`: converts the data directories of a stopped cluster back to etcd.
 //!
-//! [`local`] finds a member's position, which travels to the other members in an export [`file`](mod@file). From a
-//! majority's positions, [`plan`] decides what a member does, and [`swap`] carries that out.
+//! The operator runs `export` on each member, where [`local`] reads the log position that goes into an export
+//! [`file`](mod@file). `install` then takes the exports of a majority: [`plan`] picks the newest state, and [`swap`]
+//! puts it in place.
 
 mod directories;
 mod etcdutl;
@@ -97,7 +98,7 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Outcome<V
         Action::Nothing => "this state is installed already",
         Action::LiftFence => {
             swap::lift_fence(&directories)?;
-            "etcd's files are in place, without a fence"
+            "etcd's files are in place, and etcd can start"
         }
         Action::MoveBack => {
             swap::move_back(&directories)?;

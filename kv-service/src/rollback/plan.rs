@@ -82,7 +82,7 @@ pub(super) enum Refusal {
     )]
     NotVoter(String),
     #[error(
-        "this member has etcd data that can be newer than the exports, so it is not replaced. If the other members have \
+        "this member has etcd data that may be newer than the exports, so it is not replaced. If the other members have \
          another state, replace this one with etcdctl member remove and member add"
     )]
     UsedByEtcd,
@@ -106,7 +106,7 @@ pub(super) fn choose(exports: &[Header]) -> Result<Target<'_>, Refusal> {
     let (source, log) = newest_of_quorum(exports, KVD)?;
     let snapshot = exports[source].snapshot.as_ref().ok_or(Refusal::NoCluster)?;
     let identity = (log.cluster, log.end(), &log.members, &snapshot.digest);
-    let identity = serde_json::to_vec(&identity).expect("texts and numbers are always JSON");
+    let identity = serde_json::to_vec(&identity).expect("strings and numbers always serialize");
     Ok(Target::Converted(State { source, log, snapshot, token: format!("kvd-{:032x}", xxh3_128(&identity)) }))
 }
 

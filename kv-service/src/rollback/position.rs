@@ -1,4 +1,5 @@
-//! What a member's data directory holds. The field names are part of the export format.
+//! Describes where a member's etcd and kvd logs end, so that a rollback can pick the newest state. The field names are
+//! part of the export format.
 
 use std::fmt;
 
@@ -10,7 +11,7 @@ pub(super) struct Position {
     pub(super) name: String,
     /// etcd's files, in place or moved aside, unless this member may have helped kvd to commit an entry.
     pub(super) etcd: Option<Log>,
-    /// kvd's data, once the member has swapped.
+    /// kvd's data, once the member has migrated.
     pub(super) kvd: Option<Log>,
 }
 

@@ -1,4 +1,4 @@
-//! Puts a `member` directory for etcd in place.
+//! The last step of a rollback: replaces kvd's files with a `member` directory for etcd, safely across crashes.
 //!
 //! ```text
 //! rollback.part/scratch     files derived from an export; the only ones that are ever deleted
@@ -10,8 +10,8 @@
 //! Invariant (one exchange): the incoming directory carries a marker, and one rename exchanges it with `member`.
 //! [`settle`] undoes an attempt that ended before that rename, and completes one that ended after it.
 //!
-//! Invariant (fenced until complete): the incoming directory's WAL has a sealed fence until all files are in place, so
-//! neither etcd nor a new takeover starts on a mix of old and new files.
+//! Invariant (fenced until complete): the incoming directory's WAL is blocked by a sealed [`Fence`] until all files are
+//! in place, so neither etcd nor a new takeover starts on a mix of old and new files.
 
 use std::fs::{self, File};
 use std::io;
@@ -146,7 +146,7 @@ fn complete(directories: &Directories, part: &Path) -> io::Result<()> {
     sync(&directories.data)?;
     if part.exists() {
         if !directories.fence().is_sealed() {
-            return Err(io::Error::other("the interrupted installation had another --wal-dir"));
+            return Err(io::Error::other("the interrupted installation used a different --wal-dir"));
         }
         collect_outgoing(directories, part)?;
         if member.join(NEW_WAL).exists() {
@@ -156,7 +156,7 @@ fn complete(directories: &Directories, part: &Path) -> io::Result<()> {
         retire(directories, part)?;
     }
     if !directories.fence().has_segments() {
-        return Err(io::Error::other("the interrupted installation had another --wal-dir"));
+        return Err(io::Error::other("the interrupted installation used a different --wal-dir"));
     }
     directories.fence().remove()?;
     fs::remove_file(member.join(MARKER))?;

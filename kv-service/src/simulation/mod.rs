@@ -1,4 +1,4 @@
-//! Tests in simulated clusters.
+//! Deterministic simulation tests, of the store alone and of whole nodes.
 
 mod store;
 #[cfg(all(tokio_unstable, feature = "slow-tests"))]

@@ -1,8 +1,8 @@
 //! Simulates clusters of whole nodes and their clients from a seed.
 //!
-//! Each node is the `Daemon` of `kvd`, with its service, both fronts, the leader's tasks, the transport, the log and
+//! Each node is the `Daemon` of `kvd`, with its service, both client APIs, the leader's tasks, the transport, the log and
 //! the snapshots. Only the machine, the disk and the network are simulated. The [`ledger`] records what the cluster
-//! commits, and the clients compare each answer with it. In some scenarios, an [`operator`] changes the cluster instead,
+//! commits, and the clients compare each response with it. In some scenarios, an [`operator`] changes the cluster instead,
 //! or the cluster has a continuous [`backup`] or [`slow_links`].
 //!
 //! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. `KV_SCENARIO=TEXT` skips those whose scenario has

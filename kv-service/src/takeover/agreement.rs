@@ -1,4 +1,5 @@
-//! Carries out the steps that [`next_action`] decides, until this member may switch.
+//! Coordinates a takeover of etcd's data with the other voters. Polls their progress and carries out the steps that
+//! [`next_action`] decides, until this member may replace etcd's files.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::backup::etcd::directory::Member;
 use crate::config::TakeoverConfig;
 use crate::node::bootstrap::Note;
 
-/// A member that arrives or takes a step calls the others, so this interval matters only if such a call is lost.
+/// Members notify each other of progress, so polling matters only if a notification is lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time after which the log repeats an unchanged reason for waiting.
@@ -56,7 +57,8 @@ pub(super) async fn reach(
     let own = watch::Sender::new(report);
     let server = Server::new(Arc::clone(source), own.subscribe());
     let known = prepared.iter().flat_map(|plan| &plan.positions).chain([&source.position]);
-    let newest = known.max_by_key(|position| position.progress()).expect("there is the own one").clone();
+    let newest =
+        known.max_by_key(|position| position.progress()).expect("the list includes this member").clone();
     let mut agreement = Agreement {
         settings,
         source,
@@ -103,7 +105,7 @@ impl Agreement<'_> {
             voters.retain(|member| member.id != own.position.member_id);
             if voters.len() == members.len() {
                 return Err(format!(
-                    "{} knows that this member was removed from the cluster",
+                    "{} reports that this member was removed from the cluster",
                     self.newest.name
                 ));
             }
@@ -126,7 +128,7 @@ impl Agreement<'_> {
         let own_id = self.source.position.member_id;
         let origin = printable(&plan.source().name).into_owned();
         tracing::info!("takeover: all voters run kvd, and start from entry {} of {origin}", plan.through);
-        self.note.send_replace(Some("it converts the data of etcd".to_owned()));
+        self.note.send_replace(Some("it is converting etcd's data".to_owned()));
         let store = if plan.source().member_id == own_id {
             self.source.check_members(plan.through, plan.members())?;
             let source = Arc::clone(self.source);
@@ -150,7 +152,7 @@ impl Agreement<'_> {
                 }
                 Some(_) => tracing::info!("takeover: this member has the same keys as {origin}"),
                 None => tracing::info!(
-                    "takeover: this member cannot reach that entry, so its keys are not compared"
+                    "takeover: this member cannot replay its WAL to the agreed entry, so its keys are not compared"
                 ),
             }
             store
@@ -159,7 +161,7 @@ impl Agreement<'_> {
         let store_copy = move || {
             copy::write(store, NewCluster::of_plan(&plan, own_id), &settings)?;
             copy::record_plan(&plan, &settings)
-                .map_err(|error| format!("cannot record its copy: {error}"))?;
+                .map_err(|error| format!("cannot save the takeover plan: {error}"))?;
             Ok::<_, String>(plan)
         };
         let plan = on_own_thread(store_copy).await?;
@@ -205,7 +207,7 @@ impl Agreement<'_> {
         self.prepared = None;
         copy::abandon(self.settings).map_err(|error| format!("cannot remove an outdated copy: {error}"))?;
         tracing::info!(
-            "takeover: etcd has run on another member, so this one lifts its fence and starts again"
+            "takeover: etcd has run on another member; lifting this member's fence and starting over"
         );
         Ok(())
     }
@@ -217,9 +219,9 @@ impl Agreement<'_> {
             let why = match answer {
                 Answer::Absent(why) => why,
                 Answer::Report(report) if own.prepared.is_some() && report.prepared != own.prepared => {
-                    "it stores the data"
+                    "still storing the data"
                 }
-                Answer::Report(report) if own.is_fenced && !report.is_fenced => "it fences etcd",
+                Answer::Report(report) if own.is_fenced && !report.is_fenced => "still fencing etcd",
                 Answer::Report(_) | Answer::Switched => continue,
             };
             let name = voter.label();

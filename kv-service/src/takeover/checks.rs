@@ -1,4 +1,4 @@
-//! Checks before the point of no return that this member can serve the data of etcd.
+//! Checks that this member can take over and serve etcd's data, before anything irreversible happens.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -24,8 +24,8 @@ const SMALL_FILES_BYTES: u64 = 4 * MIB;
 pub(super) fn members(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<Vec<Member>, String> {
     check_files(directory, settings)?;
     let own = directory.own().ok_or(
-        "its database does not list this member. If etcd was killed during its first start, run it once more. After a \
-         removal, or a restore by etcd 3.4, restore a snapshot with kvd snapshot restore",
+        "etcd's database does not list this member. If etcd was killed during its first start, run it once more. After \
+         a removal, or a restore by etcd 3.4, restore a snapshot with kvd snapshot restore",
     )?;
     let members = if settings.is_alone { vec![own.clone()] } else { directory.members.clone() };
     check_voters(&members)?;
@@ -59,9 +59,7 @@ fn check_files(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(
     let dir = &settings.dir;
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
     if device(dir) != device(&dir.join(MEMBER)) {
-        return Err(format!(
-            "{MEMBER} is a mount point, which cannot be moved: mount the directory above it"
-        ));
+        return Err(format!("{MEMBER} is a mount point, which cannot be moved: mount its parent directory"));
     }
     if !settings.nests && dir.join(ASIDE).exists() {
         return Err(format!("move {ASIDE} out of the directory, because etcd's files need that name"));
@@ -87,7 +85,7 @@ pub(super) fn unique_names<'a>(mut names: impl Iterator<Item = &'a str>) -> Resu
     }
 }
 
-/// The checks that a setting resolves. A fenced member skips them, because it has promised to switch.
+/// Checks for problems that a flag can fix. A member that has fenced etcd is committed to the takeover, and skips them.
 pub(super) fn flags(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
     peer_scheme(directory, settings)?;
     v2_keys(directory, settings)

@@ -1,4 +1,4 @@
-//! Stores the agreed state in the temporary directory, as a restore does. All functions block.
+//! Writes the *copy* of a takeover: etcd's converted data, staged in a temporary directory. All functions block.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
@@ -88,7 +88,7 @@ pub(super) fn recorded_plan(settings: &TakeoverConfig) -> Option<Plan> {
     serde_json::from_slice(&fs::read(settings.dir.join(UNFINISHED).join(PLAN)).ok()?).ok()
 }
 
-/// Moves an interrupted switch out of the way, after which the operator has rolled back. It contains etcd's earlier files.
+/// Moves aside the remains of an interrupted takeover that the operator rolled back. They include etcd's earlier files.
 pub(super) fn keep_earlier_switch(dir: &Path) -> io::Result<()> {
     if layout::unfinished_switch(dir).is_none() {
         return Ok(());

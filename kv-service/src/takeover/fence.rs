@@ -1,4 +1,4 @@
-//! Keeps etcd from starting on its WAL, without changing a file of etcd.
+//! Prevents etcd from starting during and after a takeover, without modifying its files.
 //!
 //! The fence is a directory with the name of the last possible WAL segment, which etcd fails to read. `mkdir` is atomic,
 //! and works wherever the WAL is. An empty fence can be lifted with `rmdir`. Once kvd has the data, a file *seals* the

@@ -1,4 +1,5 @@
-//! Replaces the data of etcd by that of kvd, on all members of a cluster, at the startup of `kvd etcd`.
+//! The *takeover*: an in-place migration that converts etcd's data on every member when `kvd etcd` first starts. Each
+//! member stores a converted *copy*, *fences* etcd so that it cannot start, and *switches* the copy into place.
 //!
 //! ```text
 //!  check ─► all voters arrive ─► compare, store copy ─► all can serve ─► fence ─► all are fenced ─► switch
@@ -86,7 +87,7 @@ impl TakeoverConfig {
     }
 }
 
-/// Takes over the data directory, which can need the other members for an unlimited time. As in etcd, the recorded peer
+/// Takes over the data directory, waiting indefinitely for the other members. As in etcd, the recorded peer
 /// URLs count, and not those of the settings. Dropping the future is like a crash.
 pub(crate) async fn run(
     settings: &TakeoverConfig,
@@ -94,20 +95,22 @@ pub(crate) async fn run(
     note: &Note,
 ) -> Result<(), String> {
     let dir = &settings.dir;
-    let _lock = lock(dir)
-        .map_err(|error| format!("{}: cannot lock it: {error}; stop the other node", dir.display()))?;
+    let _lock = lock(dir).map_err(|error| {
+        format!("{}: cannot lock the data directory: {error}; stop the other node", dir.display())
+    })?;
     if !switch::is_decided(dir) {
         let source = prepare(&Arc::new(settings.clone()), peers, note).await;
         let source = source.map_err(|reason| settings.refusal(&reason))?;
         let decided = switch::decide(dir);
-        decided.map_err(|error| settings.refusal(&format!("cannot move its directory {MEMBER}: {error}")))?;
+        decided.map_err(|error| settings.refusal(&format!("cannot move the {MEMBER} directory: {error}")))?;
         // The node loads the store again, and must not find the memory of the first one in use.
         drop(source);
         mimalloc::collect(true);
     }
     let kept = switch::complete(dir).map_err(|error| {
         format!(
-            "{}: cannot move the files of {} into it: {error}. No data is lost: correct that, and start the node again",
+            "{}: cannot move the files of {} into the data directory: {error}. No data is lost: correct that, and start \
+             the node again",
             dir.display(),
             UNFINISHED
         )
@@ -127,7 +130,7 @@ async fn prepare(
     peers: (&dyn Connector, &mut dyn Listener),
     note: &Note,
 ) -> Result<Arc<Source>, String> {
-    note.send_replace(Some("it checks the data of etcd".to_owned()));
+    note.send_replace(Some("it is checking etcd's data".to_owned()));
     let own = Arc::clone(settings);
     let (source, prepared) = on_own_thread(move || examine(&own)).await?;
     let source = Arc::new(source);
@@ -151,11 +154,11 @@ async fn prepare(
     .await
 }
 
-/// Locks and checks the data of etcd. Also returns the plan of a copy that is still valid.
+/// Locks and checks etcd's data. Also returns the plan of a copy that is still valid.
 fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), String> {
     let directory = EtcdDirectory::open(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
     let mut source = Source::new(directory, settings)?;
-    let earlier_attempt = |error| format!("cannot clear away the files of an earlier attempt: {error}");
+    let earlier_attempt = |error| format!("cannot remove the files of an earlier attempt: {error}");
     copy::keep_earlier_switch(&settings.dir).map_err(earlier_attempt)?;
     // A fenced member has promised to switch. Any other one proves again that it can serve, with today's settings.
     if let Some(plan) = copy::recorded_plan(settings).filter(|_| settings.fence().is_set())
@@ -182,7 +185,7 @@ pub(crate) fn preview(settings: &TakeoverConfig) -> Result<(), Objection> {
     let directory = EtcdDirectory::peek(&settings.dir, Some(&settings.wal_dir)).map_err(unreadable)?;
     if directory.log.gap().is_some() {
         return Err(Objection::NotChecked(
-            "its WAL and its database do not match, as when etcd is writing".to_owned(),
+            "etcd's WAL and database do not match, which can happen while etcd is writing".to_owned(),
         ));
     }
     let source = Source::new(directory, settings).map_err(refuse)?;
@@ -223,7 +226,7 @@ pub(crate) fn recorded_urls(settings: &TakeoverConfig) -> Option<Vec<Url>> {
     directory.members.iter().map(Member::url).collect()
 }
 
-/// Keeps a second node from the same takeover.
+/// Prevents two processes from taking over the same directory.
 fn lock(dir: &Path) -> std::io::Result<File> {
     let directory = File::open(dir)?;
     directory.try_lock()?;

@@ -1,4 +1,4 @@
-//! Exchanges reports with the other voters, and sends the converted state to them.
+//! The peer protocol of a takeover: voters exchange progress reports, and one sends etcd's converted data to the rest.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -124,7 +124,7 @@ impl Server {
     }
 }
 
-/// Tells a voter the own report, and returns its answer.
+/// Sends this member's report to a voter, and returns the response.
 pub(super) async fn ask(connector: &dyn Connector, member: &Member, own: &Report) -> Answer {
     let Some(address) = member.address() else {
         return Answer::Absent("it has no valid peer URL".to_owned());
@@ -150,8 +150,8 @@ pub(super) async fn ask(connector: &dyn Connector, member: &Member, own: &Report
     }
 }
 
-/// Asks a program that takes no part in a takeover. A member that has switched waits for the others as after a
-/// restore, and states the token of its plan.
+/// Probes a peer that does not speak the takeover protocol. A member that has already switched to kvd includes its
+/// plan's token in the ordinary peer handshake.
 async fn greet(connector: &dyn Connector, address: &str, own: &Report) -> Answer {
     let token = token_statement(own.prepared.as_deref());
     let has_token = |said: Introduction| token.as_ref().is_some_and(|token| said.statements.contains(token));

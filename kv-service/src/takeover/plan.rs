@@ -1,4 +1,5 @@
-//! Decides from the reports of all voters which state the cluster starts with, and what a member does next. Does no I/O.
+//! The decision logic of a takeover, without I/O. From the log positions that all voters report, it chooses which etcd
+//! entries the cluster keeps, and what this member does next.
 //!
 //! ```text
 //! entry        7   8   9  10  11        ▓ in the database   ░ only in the WAL
@@ -110,8 +111,8 @@ impl Plan {
         let candidates = positions.iter().filter(has_all).filter(|position| position.is_contiguous);
         let Some(source) = candidates.max_by_key(|position| position.progress()) else {
             return Err(format!(
-                "no member has a database that its WAL continues up to entry {through}: start etcd once more on all \
-                 members, and let them catch up"
+                "no member can replay its WAL up to entry {through}: start etcd once more on all members, and let them \
+                 catch up"
             ));
         };
         Ok(Self { through, source: source.member_id, positions })
@@ -145,12 +146,12 @@ impl Plan {
 
     /// Names the plan in reports, and is the token with which the members form their cluster.
     pub(super) fn token(&self) -> String {
-        let json = serde_json::to_vec(self).expect("texts and numbers are always JSON");
+        let json = serde_json::to_vec(self).expect("strings and numbers always serialize");
         format!("etcd {:x} {:032x}", self.source().cluster_id, xxh3_128(&json))
     }
 }
 
-/// How far a member has come.
+/// A member's progress in the takeover.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Report {
     pub(super) position: Position,

@@ -1,4 +1,4 @@
-//! Applies the entries of etcd's WAL that its database lacks, with the outcome that they have in etcd.
+//! Replays the entries of etcd's WAL that its database has not applied, with the same outcome as in etcd.
 //!
 //! etcd checks permissions and alarms when it applies an entry, so its WAL also has the requests that it has refused.
 //! An entry whose outcome is not certain stops the takeover.
@@ -53,7 +53,7 @@ struct Header {
     auth_revision: u64,
 }
 
-/// What an entry is, if its outcome is not certain.
+/// Describes an entry whose outcome in etcd cannot be determined.
 type Uncertain = &'static str;
 
 struct Replay<'a> {
@@ -80,8 +80,8 @@ pub(super) fn apply<'a>(
 
 pub(super) fn uncertain(entry: &Unapplied, what: Uncertain) -> String {
     format!(
-        "its database lacks entry {} of its WAL, which is {what}. With etcd running on all members, write any key, and \
-         stop etcd only with SIGTERM",
+        "etcd's database lacks entry {} of its WAL, which is {what}. With etcd running on all members, write any key, \
+         and stop etcd only with SIGTERM",
         entry.index
     )
 }

@@ -1,4 +1,4 @@
-//! The data of etcd on this member, and its conversion into a store.
+//! The input of a takeover: this member's etcd data directory, and its conversion into a store.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -64,7 +64,7 @@ impl Source {
     }
 }
 
-/// The part of an error that a refusal of the takeover does not say by itself.
+/// Extracts the cause from an error, without the path and advice that the takeover's own message supplies.
 pub(super) fn reason(error: BackupError) -> String {
     if let BackupError::Read { source, .. } = &error
         && let Some(Unusable(reason)) = source.get_ref().and_then(|inner| inner.downcast_ref())

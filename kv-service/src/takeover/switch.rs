@@ -1,7 +1,7 @@
-//! Puts a prepared data directory of kvd in the place of etcd's data.
+//! The last step of a takeover: swaps the staged kvd data directory with etcd's, safely across crashes.
 //!
-//! Invariant (one owner): one rename decides. Before it, etcd's data is in its place. After it, the temporary directory
-//! has etcd's files, and the next startup completes the moves.
+//! Invariant (one owner): a single rename is the commit point. Before it, etcd's data is in its place. After it, the
+//! temporary directory has etcd's files, and the next startup completes the moves.
 //!
 //! That rename exchanges the two entries named `member`, so etcd never finds an empty data directory. A file system that
 //! cannot exchange needs two renames, and has no `member` between them.
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
     use crate::node::layout::{Contents, ETCD_DATABASE};
 
-    /// Prepares a directory with the data of etcd, and its copy.
+    /// Prepares a directory with etcd's data, and its copy.
     fn prepared(nests: bool) -> tempfile::TempDir {
         let directory = tempfile::tempdir().unwrap();
         let member = directory.path().join(MEMBER);

@@ -18,13 +18,13 @@ use crate::store::journal::Journal;
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::workers::Workers;
 
-/// The time for which a stopping leader waits for its quorum, to take its last mark.
+/// How long a stopping leader waits for its quorum, to take its last mark.
 const MARK_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The time for which a stopping node waits for the last entries to be stored.
+/// How long a stopping node waits for the last entries to be stored.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Dropping it ends the loops.
+/// Owns the backup tasks, and aborts them when dropped.
 pub(crate) struct Archiver {
     shared: Arc<Shared>,
     /// Completes when the last entries are stored.
@@ -73,7 +73,7 @@ impl Archiver {
         self.shared.health.clone()
     }
 
-    /// Lets a leader note that the cluster was quiet until now, before it hands over.
+    /// Before a leader hands over, takes a final mark (idle heartbeat) so that the backup covers the time up to now.
     pub(crate) async fn prepare_stop(&self) {
         if let Some(leadership) = self.shared.leadership() {
             let mark = timeout(MARK_TIMEOUT, shipper::take_mark(&self.shared, &leadership)).await;

@@ -1,4 +1,5 @@
-//! Arranges the objects of a target in chains. Their names are enough to plan a restore or a removal.
+//! Groups the objects in a backup target into *chains*: directories that successive leaders wrote for the same log.
+//! Object names alone are enough to plan a restore or a deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,7 +16,7 @@ use crate::store::wall_clock::TOLERANCE_MS;
 /// The objects of a target, or of one cluster in it.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
-    /// By their paths. Each directory has objects.
+    /// The non-empty directories, keyed by path.
     directories: BTreeMap<String, (Directory, Vec<Arc<Object>>)>,
     /// The paths of the directories with the flag [`DIVERGED`].
     pub(super) flagged: BTreeSet<String>,
@@ -79,7 +80,7 @@ impl Catalog {
             is_flagged: self.flagged.contains(path),
         };
         let mut child = last;
-        // The bound matters only for names that form a circle.
+        // The bound guards against a cycle of parent links.
         for _ in 0..self.directories.len() {
             let Some(parent) = &child.parent else { break };
             let is_parent = |(directory, _): &&(Directory, _)| {
@@ -94,8 +95,8 @@ impl Catalog {
         Some(chain)
     }
 
-    /// The chain of each directory that no other one continues wholly, in ascending order of their ends. An old leader
-    /// that has stored its last entries late leaves such a chain, which [`merged`](Self::merged) removes.
+    /// Returns a chain for each directory that no child fully inherits, ordered by end. A deposed leader's late upload
+    /// leaves a short extra chain, which [`merged`](Self::merged) folds in.
     pub(super) fn ends(&self) -> Vec<Chain> {
         let mut children = BTreeMap::<_, Vec<&Parent>>::new();
         for (directory, _) in self.directories.values() {
@@ -150,12 +151,12 @@ impl Chain {
         self.objects.dedup_by(|a, b| a.key == b.key);
     }
 
-    /// The newest moment.
+    /// The latest restore point.
     pub(super) fn end(&self) -> Moment {
         self.objects.last().map(|object| object.end).unwrap_or_default()
     }
 
-    /// The moment of the oldest full backup, or of the first object if there is none.
+    /// The position of the oldest full backup, or of the first object if there is none.
     pub(super) fn start(&self) -> Moment {
         self.fulls()
             .next()
@@ -195,12 +196,12 @@ impl Chain {
         self.entries().filter_map(Object::first).min().unwrap_or(self.start().index)
     }
 
-    /// Whether both have used one of the same indexes.
+    /// Whether the log index ranges of the two chains overlap.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
         self.first_index() <= other.end().index && other.first_index() <= self.end().index
     }
 
-    /// The index of the last object that both have.
+    /// The log index of the last object that the two chains share.
     pub(super) fn last_shared(&self, other: &Self) -> Option<u64> {
         let keys: BTreeSet<_> = other.objects.iter().map(|object| &object.key).collect();
         self.objects.iter().rfind(|object| keys.contains(&object.key)).map(|object| object.end.index)
@@ -241,7 +242,7 @@ impl Chain {
         Ok(false)
     }
 
-    /// Whether `shorter` is the start of this chain.
+    /// Whether `shorter` is a prefix of this chain.
     pub(super) fn continues(&self, shorter: &Self, target: &dyn Target) -> io::Result<bool> {
         if self.directory.cluster != shorter.directory.cluster {
             return Ok(false);

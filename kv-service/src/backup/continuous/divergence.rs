@@ -1,8 +1,8 @@
-//! Finds the chains of a cluster that its own log does not contain. They come from a copy of its disks, or from
-//! before a return to older disks, and can have the only record of acknowledged writes.
+//! Detects backup chains that have this cluster's ID but diverge from its log. They arise when a clone of the disks
+//! runs, or when the cluster is reverted to older disks, and may hold the only record of acknowledged writes.
 //!
-//! Invariant (kept): the retention removes no object of such a chain. It does remove the own entries that show the
-//! difference, so the leader stores an empty *flag* in the other directory.
+//! Invariant (kept): retention never deletes from a diverged chain. It does expire this cluster's entries that prove
+//! the divergence, so the leader records the finding as an empty *flag* object in the diverged directory.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use super::shipping::{Writer, journal_continues};
 use super::target::Target;
 use crate::config::time::shown;
 
-/// `catalog` has the objects of one cluster. For a leader that is out of date, the chain of its successor counts too.
+/// Returns the cluster's chains that `own` does not continue. For a deposed leader, that includes its successor's.
 pub(super) fn find(target: &dyn Target, catalog: &Catalog, own: &Chain) -> io::Result<Vec<Chain>> {
     let mut diverged = Vec::new();
     for other in catalog.ends() {
@@ -25,8 +25,8 @@ pub(super) fn find(target: &dyn Target, catalog: &Catalog, own: &Chain) -> io::R
     Ok(diverged)
 }
 
-/// Leaves out the chains of earlier leaders that have stored more of this log than the own chain, which ends at
-/// `own_end`. The journal must have every entry that was committed when the catalog was listed.
+/// Drops the false positives: chains in which an earlier leader uploaded this same log beyond `own_end`. The journal
+/// must hold every entry that was committed when the catalog was listed.
 pub(super) fn without_predecessors(
     writer: Writer<'_>,
     own_end: u64,
@@ -41,7 +41,7 @@ pub(super) fn without_predecessors(
     Ok(diverged)
 }
 
-/// Stores the missing flags, or removes all of them if no chain has diverged. The next review repeats what fails.
+/// Stores the missing flags, or removes all of them if no chain has diverged. The next pass retries failures.
 pub(super) fn update_flags(target: &dyn Target, catalog: &Catalog, diverged: &[Chain]) {
     let flag = |directory: &str| format!("{directory}/{DIVERGED}");
     for chain in diverged.iter().filter(|chain| !catalog.flagged.contains(&chain.path)) {
@@ -60,17 +60,17 @@ fn depends_on(own: &Chain, path: &str) -> bool {
     full.directory() == path || needed.any(|object| object.directory() == path)
 }
 
-/// Continues the words "the backup to TARGET".
+/// Returns the warning, worded to follow "the backup to TARGET".
 pub(super) fn describe(diverged: &[Chain], own: &Chain) -> Option<String> {
     let other = diverged.iter().max_by_key(|chain| chain.end().time_ms)?;
     let advice = match depends_on(own, &other.path) {
         true => "Leave that directory in place: this cluster's backup needs it until the next full backup",
-        false => "Then move that directory to an archive outside the target, which ends this warning",
+        false => "Then move that directory to an archive outside the target, which clears this warning",
     };
     Some(format!(
         "also has another history of this cluster, up to {}, in {}. Either this cluster runs on older disks and lacks \
-         those writes, or a copy of its disks has used the same target. Stop a copy that still runs, and save that \
-         history to a file with kvd snapshot convert. {advice}",
+         those writes, or a copy of its disks has used the same target. Stop any copy that is still running, and save \
+         that backup chain to a file with kvd snapshot convert. {advice}",
         shown(other.end()),
         other.path
     ))

@@ -1,4 +1,4 @@
-//! The format of an object with entries.
+//! Reads and writes `.entries` objects, each of which holds a batch of consecutive log entries in a continuous backup.
 //!
 //! ```text
 //! object  "kvd log" | format u8 | dates | records of the journal | state hash after them [16] | XXH3-128 of all bytes before [16]
@@ -28,14 +28,14 @@ const DATES_BYTES: usize = 32;
 /// The number of objects that [`continues`] reads to find a command.
 const MAX_COMPARED: usize = 8;
 
-/// States that the cluster had no later entry at a time.
+/// An idle heartbeat: proof that the log ended at `at.index` at the time `at.time_ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
     pub(super) at: Moment,
     pub(super) cluster_ms: u64,
 }
 
-/// What the storing leader knows about the times of the entries.
+/// What the uploading leader knew about the entries' timestamps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Dates {
     /// A time outside this range comes from a wrong clock, and does not count.
@@ -47,11 +47,11 @@ pub(super) struct Dates {
 /// What is known about the time of an entry, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Date {
-    /// The leader has put this time into the entry.
+    /// The leader's timestamp in the entry.
     Proposed(u64),
-    /// Before cluster version 5: a running node has applied the entry at this time.
+    /// When a node applied the entry. Used before cluster version 5.
     Applied(u64),
-    /// The entry can be much older.
+    /// Only an upper bound.
     NotAfter(u64),
     Unknown,
 }
@@ -71,7 +71,7 @@ impl Date {
 
 /// The contents of an object.
 pub(super) struct Entries {
-    /// They follow each other without a gap.
+    /// Consecutive, without gaps.
     pub(super) records: Vec<Record>,
     pub(super) dates: Dates,
     /// The state hash after the last entry.
@@ -79,7 +79,7 @@ pub(super) struct Entries {
 }
 
 impl Dates {
-    /// An object of format 1 has these.
+    /// No restriction, as in format 1.
     pub(super) const ANY: Self = Self { possible: 1..=u64::MAX, mark: None };
 
     pub(super) fn of(&self, record: &Record, entry: &EntryRef<'_>) -> Date {
@@ -145,7 +145,7 @@ pub(super) fn store(
     Ok(object)
 }
 
-/// Reads and checks an object. The kind of the error is `InvalidData` if the object is damaged.
+/// Reads and checks an object. The kind of the error is `InvalidData` if the object is corrupt.
 pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> {
     let mut bytes = Vec::new();
     // A growing buffer would need twice the memory. If the listed size is absurd, the read decides.
@@ -154,23 +154,23 @@ pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> 
     let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
     let mut bytes = Bytes::from(bytes);
     if bytes.len() < MAGIC.len() + 1 + 2 * HASH_BYTES {
-        return Err(damaged("it is too short"));
+        return Err(damaged("the object is too short"));
     }
     if bytes.split_off(bytes.len() - HASH_BYTES).get_u128_le() != xxh3_128(&bytes) {
-        return Err(damaged("its contents do not match its checksum"));
+        return Err(damaged("checksum mismatch"));
     }
     let hash = bytes.split_off(bytes.len() - HASH_BYTES).get_u128_le();
     let has_magic = bytes.split_to(MAGIC.len()) == MAGIC;
     let dates = match bytes.get_u8() {
         1 if has_magic => Dates::ANY,
-        2 if has_magic && bytes.len() < DATES_BYTES => return Err(damaged("it is too short")),
+        2 if has_magic && bytes.len() < DATES_BYTES => return Err(damaged("the object is too short")),
         2 if has_magic => {
             let [earliest, latest, time_ms, cluster_ms] = [0; 4].map(|_| bytes.get_u64_le());
             let mark = Mark { at: Moment { time_ms, ..object.end }, cluster_ms };
             Dates { possible: earliest..=latest, mark: (time_ms > 0).then_some(mark) }
         }
         format => {
-            let text = format!("it has format {format} (expected 1 or 2): upgrade this program");
+            let text = format!("unsupported format {format} (expected 1 or 2): upgrade this program");
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
     };
@@ -179,7 +179,7 @@ pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> 
         (block.first_index().0 == next).then(|| block.last_index().0 + 1)
     };
     if object.first().and_then(|first| records.iter().try_fold(first, follow)) != Some(object.end.index + 1) {
-        return Err(damaged("it has other entries than its name states"));
+        return Err(damaged("its entries do not match its name"));
     }
     Ok(Entries { records, dates, hash })
 }
@@ -198,11 +198,11 @@ pub(super) fn fingerprints(records: &[Record]) -> impl Iterator<Item = (u64, (Te
     entries.map(|entry| (entry.id.index.0, (entry.id.term, entry.crc)))
 }
 
-/// Whether another log continues the entries in `objects`, which come last first. `other` returns the entries that this
-/// log has in a range.
+/// Whether another log contains the entries in `objects`, which are ordered newest first. `other` returns that log's
+/// fingerprints for an index range.
 ///
-/// A cluster can use an index and a term again, after a return to an old copy of its disks. Only a command shows that,
-/// because its checksum covers the time in it. So the comparison goes back until it has found one.
+/// A cluster that was reverted to older disks can reuse an index and term. Only a command reveals that, because its
+/// checksum covers its timestamp, so the comparison walks back until it finds a command.
 pub(super) fn continues<'a>(
     target: &dyn Target,
     objects: impl Iterator<Item = &'a Object>,

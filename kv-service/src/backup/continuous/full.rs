@@ -1,4 +1,4 @@
-//! Stores and checks full backups, and decides when the next one is due.
+//! Uploads and verifies the full backups of a continuous backup, and decides when the next is due.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,20 +18,20 @@ use crate::backup::sending::Sending;
 use crate::store::Store;
 use crate::store::journal::Moment;
 
-/// The entries after a full backup can have this size, even if the store is small.
+/// However small the store is, this many bytes of entries may accumulate between full backups.
 const MIN_ENTRIES_BYTES: u64 = 256 << 20;
 
 /// The first record of a snapshot is shorter than this.
 const HEAD_BYTES: u64 = 4096;
 
-/// What a chain needs next.
+/// When a backup chain needs its next full backup.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum FullBackupDue {
-    /// No full backup leads to the end of the chain.
+    /// Now, because the end of the chain cannot be restored from any full backup.
     First,
-    /// The newest full backup is old, or a restore would apply too many entries.
+    /// Now, because the latest full backup is old, or a restore would replay too many entries.
     Next,
-    /// The next full backup is due after entries of this size.
+    /// After this many more bytes of entries.
     After(u64),
 }
 
@@ -40,7 +40,7 @@ pub(super) fn entries_bytes(full: &Object) -> u64 {
     MIN_ENTRIES_BYTES.max(2 * full.bytes)
 }
 
-/// A full backup from before `old_ms` is old.
+/// A full backup taken at or before `old_ms` is due for replacement.
 pub(super) fn due(chain: &Chain, old_ms: Option<u64>) -> FullBackupDue {
     let newest = chain.fulls().next_back().filter(|_| chain.restorable_index() == Some(chain.end().index));
     let Some(full) = newest else { return FullBackupDue::First };
@@ -52,14 +52,14 @@ pub(super) fn due(chain: &Chain, old_ms: Option<u64>) -> FullBackupDue {
     }
 }
 
-/// What this process has learned by reading full backups back. It reads each one at most twice: when it is the newest,
-/// and before the retention relies on it.
+/// Caches the results of reading full backups back. Each is read at most twice: while it is the latest, and before
+/// retention deletes older objects in its favour.
 #[derive(Debug, Default)]
 pub(super) struct IntegrityCache {
-    /// Whether an object was intact when the retention has read it.
+    /// Whether each full backup that retention has read was intact.
     bases: BTreeMap<String, bool>,
     cluster_times: BTreeMap<String, Option<u64>>,
-    /// The last object that was the newest one of its chain, and whether it was intact.
+    /// The key of the latest full backup, and whether it was intact.
     newest: Option<(String, bool)>,
 }
 
@@ -69,10 +69,7 @@ fn read_back(target: &dyn Target, full: &Object) -> io::Result<bool> {
         Ok(()) => Ok(true),
         Err(ReadError::Io(error)) => Err(error),
         Err(_) => {
-            tracing::error!(
-                "the object {} of the backup is damaged, so the node does not rely on it",
-                full.key
-            );
+            tracing::error!("full backup {} is corrupt; ignoring it", full.key);
             Ok(false)
         }
     }
@@ -102,7 +99,7 @@ impl IntegrityCache {
             && self.bases.get(&full.key) != Some(&false))
     }
 
-    /// Reads the cluster time from the first bytes of an object. Returns `None` if they are damaged.
+    /// Reads the cluster time from the first bytes of an object. Returns `None` if they are corrupt.
     pub(super) fn cluster_time(&mut self, target: &dyn Target, full: &Object) -> io::Result<Option<u64>> {
         if !self.cluster_times.contains_key(&full.key) {
             let mut head = Vec::new();
@@ -124,12 +121,12 @@ pub(super) fn store_checked(
 ) -> io::Result<Object> {
     let cluster_time = copy.stats().cluster_time_micros;
     let object = store(target, directory, copy, time_ms, data_dir)?;
-    // The object can replace a damaged one with the same name.
+    // The object can replace a corrupt one with the same name.
     checks.newest = None;
     checks.bases.remove(&object.key);
     if !checks.is_newest_intact(target, &object)? {
         target.remove(&[&object.key])?;
-        return Err(io::Error::other(format!("the target has damaged the new object {}", object.key)));
+        return Err(io::Error::other(format!("the new object {} was corrupt when read back", object.key)));
     }
     checks.cluster_times.insert(object.key.clone(), Some(cluster_time));
     tracing::info!(revision = object.end.revision, bytes = object.bytes, "stored a full backup");
@@ -141,7 +138,7 @@ pub(super) fn length(store: &Store) -> io::Result<u64> {
     Ok(Contents::of(store.clone().without_secret().freeze())?.length())
 }
 
-/// If the target is slow, the rest can wait in `data_dir`.
+/// If the target is slow, the backup may be spooled to `data_dir`.
 fn store(
     target: &dyn Target,
     directory: &str,

@@ -1,4 +1,4 @@
-//! Fuzzes the restore of an object with entries. The object gets the name, state hash and checksum that fit its records.
+//! Fuzzes the replay of an `.entries` object. The harness supplies a valid name, state hash and checksum.
 //!
 //! ```text
 //! input  form u8 | goal u8 | records, or the payloads of entries if the form is even
@@ -35,7 +35,7 @@ fn check(input: &[u8]) -> bool {
     let (mut store, mut full) = (empty_store(u32::from(form / 2 % 4) + 1), Vec::new());
     format::Contents::of(store.freeze())
         .and_then(|all| format::write(&all, &mut full))
-        .expect("memory takes all bytes");
+        .expect("writing to memory cannot fail");
     let start = Moment::of(&store, 0);
     let is_valid = journal::decode(records.clone().into()).is_ok_and(|decoded| {
         let again =
@@ -69,7 +69,7 @@ fn check(input: &[u8]) -> bool {
     let goal = goals[usize::from(goal % 4)];
     match reader.restore(&chain, goal).expect(IN_MEMORY) {
         Ok(replayed) => {
-            assert!(is_valid || replayed.moment == start, "no part of a damaged object counts");
+            assert!(is_valid || replayed.moment == start, "a corrupt object must not be partly applied");
             assert!(goal.locate(replayed.moment).is_le());
             assert_eq!(replayed.moment, Moment::of(&replayed.store, replayed.moment.time_ms));
             assert!(goal != goals[0] || replayed.store.checkpoint() == store.checkpoint());

@@ -1,7 +1,7 @@
-//! Whether the continuous backup works, as this node sees it, for the log, the status and the metrics.
+//! Tracks the lag, errors and warnings of the continuous backup, for this node's log, status and metrics.
 //!
-//! Each node compares the target with its own entries. So the lag survives a change of the leader, and a node whose
-//! target is not that of the leader notices it.
+//! The *lag* is the age of the oldest write that the target may lack. Every node measures it against its own log, so
+//! the lag survives a leader change, and a follower notices if the leader writes to a different target.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use crate::store::journal::Journal;
 /// With a longer lag, the node reports a problem.
 pub(super) const MAX_LAG_TIME: Duration = Duration::from_secs(30);
 
-/// With more samples, the node drops every second one.
+/// Beyond this many samples, adjacent pairs are merged.
 const MAX_SAMPLES: usize = 1024;
 
 /// The kinds of work, which fail separately.
@@ -26,7 +26,7 @@ pub(super) enum Work {
     Check,
 }
 
-/// What the operator should know, although the target has all writes.
+/// Conditions to report even if the backup is up to date.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Warning {
     Divergence,
@@ -44,13 +44,13 @@ struct State {
     target: String,
     /// The error of the last attempt of each kind of work.
     errors: [Option<String>; 3],
-    concerns: [Option<String>; 4],
-    /// The last entry that the target can restore, and the start of the check that has shown it.
+    warnings: [Option<String>; 4],
+    /// The last restorable log index, as of the check that began at `checked_at`.
     stored: u64,
     checked_at: Instant,
     /// Applied indexes after `stored`, each with the time at which the node has first seen it.
     unstored: VecDeque<(u64, Instant)>,
-    /// The lag that this process has found at its start, the time of that start, and the entry that ends it.
+    /// Lag from before this process started: its duration, when it was loaded, and the log index that clears it.
     inherited: Option<(Duration, Instant, u64)>,
     is_leading: bool,
     has_logged_lag: bool,
@@ -76,7 +76,7 @@ impl Health {
         Self(Arc::new(Mutex::new(State {
             target,
             errors: Default::default(),
-            concerns: Default::default(),
+            warnings: Default::default(),
             stored: 0,
             checked_at: Instant::now(),
             unstored: VecDeque::new(),
@@ -152,25 +152,25 @@ impl Health {
         drop(state);
         match (had_error, error) {
             (false, Some(error)) => {
-                tracing::warn!("the backup to {target} fails, and the node retries: {error}")
+                tracing::warn!("the backup to {target} failed and will be retried: {error}")
             }
-            (true, None) => tracing::info!("the backup to {target} no longer fails"),
+            (true, None) => tracing::info!("the backup to {target} is working again"),
             _ => {}
         }
     }
 
-    /// `text` continues the words "the backup to TARGET".
-    pub(super) fn set_warning(&self, concern: Warning, text: Option<String>) {
+    /// Sets or clears a warning. `text` is worded to follow "the backup to TARGET".
+    pub(super) fn set_warning(&self, warning: Warning, text: Option<String>) {
         let mut state = self.state();
         let text = text.map(|text| format!("{BACKUP_NOTE} {} {text}", state.target));
-        let before = std::mem::replace(&mut state.concerns[concern as usize], text.clone());
+        let before = std::mem::replace(&mut state.warnings[warning as usize], text.clone());
         drop(state);
         if let (None, Some(text)) = (before, text) {
             tracing::warn!("{text}");
         }
     }
 
-    /// Warns if the last leader ends with writes that the target lacks.
+    /// Warns at shutdown if the target may lack this node's last writes.
     pub(super) fn report_stop(&self, journal: &Journal) {
         let state = self.state();
         let is_behind =
@@ -190,14 +190,14 @@ impl Health {
         let state = self.state();
         let failure = state.error().map(|error| {
             format!(
-                "{BACKUP_NOTE} {} fails: {error}. Mount, create or repair the target, and the backup continues by itself",
+                "{BACKUP_NOTE} {} fails: {error}. Mount, create or repair the target; the backup resumes automatically",
                 state.target
             )
         });
         Report {
             lag: state.lag(),
             problem: failure.or_else(|| state.lag_problem()),
-            concern: state.concerns.iter().flatten().next().cloned(),
+            concern: state.warnings.iter().flatten().next().cloned(),
         }
     }
 }
@@ -218,8 +218,8 @@ impl State {
         let advice = match self.is_leading {
             true => "unless a large full backup is in progress, check whether the target is slow or hangs",
             false => {
-                "if the leader reports nothing, it writes to another place. Give all nodes one shared directory, or a \
-                 bucket with s3://"
+                "if the leader reports no problem, it writes to another place. Give all nodes one shared directory, or \
+                 a bucket with s3://"
             }
         };
         Some(format!("{BACKUP_NOTE} {} is {} s behind: {advice}", self.target, lag.as_secs()))

@@ -1,4 +1,4 @@
-//! What the continuous backup needs from its machine. The simulation of whole nodes has its own host.
+//! Abstracts the wall clock and the backup target, so that the simulator can replace them.
 
 use std::io;
 use std::sync::Arc;

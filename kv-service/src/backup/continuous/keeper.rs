@@ -1,5 +1,5 @@
-//! The loop in which a leader stores full backups and applies the retention. It runs beside the shipper, so a long full
-//! backup never delays the entries.
+//! The leader's maintenance task for the continuous backup: takes full backups and deletes expired objects. It runs
+//! separately from the shipper, which uploads log entries, so a slow full backup never delays them.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -19,17 +19,16 @@ use super::shipping::Writer;
 use super::target::Target;
 use crate::store::Store;
 
-/// The longest time between two lists of all objects.
+/// The maximum interval between maintenance passes, each of which lists all objects.
 const MAX_PASS_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The time after the first failure. It doubles up to [`MAX_FAILURE_BACKOFF`].
+/// The initial retry delay. It doubles up to [`MAX_FAILURE_BACKOFF`].
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_FAILURE_BACKOFF: Duration = Duration::from_secs(15);
 
-/// The time for which a copy of the store waits until the entries up to it are stored.
+/// How long a full backup waits for the entries before it to be uploaded.
 const ENTRIES_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number of full backups in the time of the retention.
 const BACKUPS_PER_RETENTION: u32 = 3;
 
 struct Maintenance<'a> {
@@ -69,8 +68,8 @@ pub(super) async fn run(shared: &Arc<Shared>) {
 }
 
 impl Maintenance<'_> {
-    /// Applies the retention, and stores a full backup if one is due. Returns the size of the entries after which the
-    /// next pass is due.
+    /// Deletes expired objects, and takes a full backup if one is due. Returns how many bytes of entries may be
+    /// uploaded before the next pass.
     async fn run_pass(
         &mut self,
         leadership: &Leadership,
@@ -119,8 +118,8 @@ impl Maintenance<'_> {
         }
     }
 
-    /// A full backup from before this time is due for replacement. The clock can be wrong, so the elapsed time limits
-    /// the full backups that it causes.
+    /// Returns the time before which a full backup is due for replacement. Returns `None` if this process took one
+    /// recently, so that a wrong wall clock cannot trigger a flood of full backups.
     fn old_ms(&self) -> Option<u64> {
         let interval = self.shared.settings.retention / BACKUPS_PER_RETENTION;
         if self.stored_at.is_some_and(|time| time.elapsed() < interval) {
@@ -129,8 +128,8 @@ impl Maintenance<'_> {
         Some(self.shared.clock.unchecked_ms().saturating_sub(interval.as_millis() as u64))
     }
 
-    /// Returns the chains that have diverged, or `None` if this node no longer leads, so that one of them can be that
-    /// of its successor.
+    /// Reports and returns the diverged chains. Returns `None` if this node is no longer the leader, because its
+    /// successor's chain would look diverged too.
     async fn report(
         &self,
         leadership: &Leadership,
@@ -181,12 +180,12 @@ impl Maintenance<'_> {
 
 fn describe_refusal(error: &io::Error) -> String {
     format!(
-        "keeps old objects: {error}. Allow the node to delete, or choose a longer --backup-retention than the rule that \
-         removes them"
+        "keeps old objects: {error}. Allow the node to delete objects, or set --backup-retention longer than the \
+         target's own expiry rule"
     )
 }
 
-/// Like [`full::due`], but reads the newest full backup, whose leader may have ended before its own check.
+/// Like [`full::due`], but reads the newest full backup, whose leader may have stopped before verifying it.
 fn checked_due(
     target: &dyn Target,
     checks: &mut IntegrityCache,
@@ -195,7 +194,7 @@ fn checked_due(
     old_ms: Option<u64>,
 ) -> io::Result<FullBackupDue> {
     let due = full::due(own, old_ms);
-    // The lag does not wait for the download below.
+    // Set this first, so that the reported lag does not grow during the download below.
     current.has_full.store(due != FullBackupDue::First, Ordering::Relaxed);
     match (due, own.fulls().next_back()) {
         (FullBackupDue::After(_), Some(newest)) if !checks.is_newest_intact(target, newest)? => {

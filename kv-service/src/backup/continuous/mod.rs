@@ -1,12 +1,16 @@
-//! The continuous backup: the leader stores full backups and all committed entries in a *target*, which is a directory or
-//! a bucket. A restore loads a full backup, and applies the entries after it up to a moment.
+//! Continuous backup and point-in-time restore. The leader uploads full backups and every committed log entry to a
+//! *target*, which is a directory or an S3 bucket. A restore loads a full backup and replays the entries after it.
 //!
-//! * The formats: [`names`] of objects, objects with [`entries`], and the [`catalog`] that arranges them in chains.
-//! * A node: [`archiver`] starts three loops. [`shipper`] stores the entries at the position in [`shipping`]. [`keeper`]
-//!   stores [`full`] backups and applies the [`retention`], which spares each [`divergence`]. [`monitor`] compares the
-//!   [`tail`] of the target with the node, for [`health`].
-//! * A restore: [`source`] lists a target, [`selection`] chooses the chain, [`timeline`] turns a time into an entry,
-//!   and [`replay`] rebuilds the store. [`undo`] compares two moments, and [`report`] lists what can be restored.
+//! Each leader writes *objects* (files) to its own directory, whose name links to its predecessor's. The linked
+//! directories form a *backup chain*. An idle leader writes *marks*: heartbeats that prove that the log had not grown
+//! by a given time. The *journal* is a node's in-memory buffer of applied entries, from which the leader uploads.
+//!
+//! * Formats: object [`names`], [`entries`] objects, and the [`catalog`] that groups objects into chains.
+//! * Backup: [`archiver`] starts three tasks. [`shipper`] uploads entries through [`shipping`]. [`keeper`] takes
+//!   [`full`] backups, applies [`retention`] and detects [`divergence`]. [`monitor`] compares the [`tail`] of the
+//!   target with the node's log, and updates [`health`].
+//! * Restore: [`source`] lists a target, [`selection`] chooses the chain, [`timeline`] maps a time to a log index, and
+//!   [`replay`] rebuilds the store. [`undo`] compares two restore points, and [`report`] lists what can be restored.
 //!
 //! Invariant (chain): the entries of a chain were written without a gap. So a gap means that an object is missing.
 //! A leader continues a chain only if its own journal has the last entries of that chain. Otherwise it starts a new one.
@@ -14,8 +18,8 @@
 //! Invariant (own directory): from cluster version 5 on, only one process writes to a directory. So two clusters with the same
 //! id, such as a cluster and a copy of its disks, never mix their entries.
 //!
-//! Objects appear whole and never change. Committed entries are equal on all nodes `[Raft §5.4.3]`, so the objects of an
-//! old and a new leader may overlap, and need no lock.
+//! Objects are created atomically and never change. Committed entries are equal on all nodes `[Raft §5.4.3]`, so the
+//! objects of an old and a new leader may overlap, and need no lock.
 
 mod archiver;
 mod catalog;

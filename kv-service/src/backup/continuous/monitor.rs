@@ -1,4 +1,5 @@
-//! The loops in which each node compares the target with its own state.
+//! Background checks of the continuous backup, which run on every node. They detect backup lag, clock skew against the
+//! target, and an older cluster's backup that suggests that this cluster has lost its data.
 
 use std::io;
 use std::path::Path;
@@ -23,20 +24,19 @@ use crate::store::{MIN_SKIPPED, Stats, Store};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The time between two looks at the backup of an earlier cluster, while the leader warns of it.
+/// How often to recheck an earlier cluster's backup while warning about it.
 const PREDECESSOR_INTERVAL: Duration = Duration::from_secs(20);
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time between two comparisons of clocks that agree.
+/// How often to compare the clocks while they agree.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The file in the data directory that has the time since which the target lacks writes, while it does.
+/// The file in the data directory that records when the current lag began.
 const BEHIND_SINCE: &str = crate::node::data_dir::SmallFile::BackupBehindSince.name();
 
-/// What the earlier checks have found.
 #[derive(Clone, Default)]
 struct MonitorState {
     /// The newest object of the cluster.
@@ -124,7 +124,7 @@ impl MonitorState {
     }
 }
 
-/// A node that restarts often would never reach the limit of the lag by itself.
+/// Derives the lag from the latest object's time. Otherwise a node that restarts often would never report a lag.
 fn inherit_lag(shared: &Shared, stored: Moment) {
     if let Some(now_ms) = shared.clock.now_ms().filter(|_| shared.journal.first() > stored.index + 1) {
         shared.health.inherit(Duration::from_millis(now_ms.saturating_sub(stored.time_ms)), stored.index + 1);
@@ -140,11 +140,11 @@ pub(super) async fn watch_predecessor(shared: &Arc<Shared>) {
             let cluster = leadership.cluster.clone();
             let job = move |_: &Shared, writer: Writer<'_>| predecessor(writer.target, &cluster, &stats);
             // The shipper reports a target that fails.
-            if let Ok(concern) = shared.with_target(job).await {
-                if concern.is_none() {
+            if let Ok(warning) = shared.with_target(job).await {
+                if warning.is_none() {
                     pause = Duration::MAX;
                 }
-                shared.health.set_warning(Warning::OtherCluster, concern);
+                shared.health.set_warning(Warning::OtherCluster, warning);
             }
         }
         shared.wait(pause, || shared.leadership().as_ref() != Some(&leadership)).await;
@@ -228,7 +228,7 @@ async fn track_lag(
     }
 }
 
-/// Returns the time, and an entry that the target lacked then.
+/// Returns when the lag began, and a log index that the target lacked.
 fn read_time(fs: &impl Fs, path: &Path) -> io::Result<(u64, u64)> {
     let mut numbers = [[0; 8]; 2];
     fs.open(path, false)?.read_exact_at(numbers.as_flattened_mut(), 0)?;

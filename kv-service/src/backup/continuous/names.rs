@@ -1,16 +1,16 @@
-//! The names of the directories and the objects of a target.
+//! Formats and parses the directory and object names in a continuous backup target.
 //!
 //! ```text
-//! TARGET/CLUSTER/FOLDER/INDEX_rREVISION_TIME.kvd                a full backup, as kvctl snapshot save creates it
-//! TARGET/CLUSTER/FOLDER/FIRST-LAST_rREVISION_TIME.entries       the entries FIRST to LAST
-//! TARGET/CLUSTER/FOLDER/INDEX_rREVISION_TIME_cCLUSTERTIME.mark  empty: at that time, INDEX was the last entry
-//! TARGET/CLUSTER/FOLDER/diverged                                empty: the log of another directory lacks these entries
+//! TARGET/CLUSTER/LEADER/INDEX_rREVISION_TIME.kvd                a full backup, as kvctl snapshot save creates it
+//! TARGET/CLUSTER/LEADER/FIRST-LAST_rREVISION_TIME.entries       the entries FIRST to LAST
+//! TARGET/CLUSTER/LEADER/INDEX_rREVISION_TIME_cCLUSTERTIME.mark  empty: at that time, INDEX was the last entry
+//! TARGET/CLUSTER/LEADER/diverged                                empty: the log of another directory lacks these entries
 //!
-//! FOLDER, format 1   TIME_ID
-//! FOLDER, format 2   TIME_ID_since-TIME[_after-ID-INDEX-TIME][_skewed]
+//! LEADER, format 1   TIME_ID
+//! LEADER, format 2   TIME_ID_since-TIME[_after-ID-INDEX-TIME][_skewed]
 //! ```
-//! `since` is the start of the cluster's backup. `after` names the directory that this one continues, with the last entry
-//! and the last time that it had then. `skewed` states that the clock of the target has contradicted that of the leader.
+//! `since` is when the cluster's backup began. `after` names the parent directory, with its last index and time.
+//! `skewed` means that the leader's clock disagreed with the target's.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use std::time::Duration;
 use crate::config::time::Time;
 use crate::store::journal::Moment;
 
-/// The time between two objects of a leader, unless a segment of its journal is full sooner.
+/// The upload interval. A full journal segment is uploaded sooner.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The name of the flag in a directory that the retention of other copies of the cluster keeps.
+/// The empty object that flags a diverged directory, so that retention keeps it.
 pub(super) const DIVERGED: &str = "diverged";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +36,7 @@ pub(super) struct Object {
     /// The path in the target.
     pub(super) key: String,
     pub(super) kind: Kind,
-    /// If the leader had no time for this moment, it has repeated that of the object before.
+    /// The last index, revision and time. If the time was unknown, it repeats the previous object's.
     pub(super) end: Moment,
     pub(super) bytes: u64,
 }
@@ -115,10 +115,10 @@ impl Object {
     }
 }
 
-/// What the name of a directory states.
+/// A parsed directory name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Directory {
-    /// The directory above it, which is empty if the target is that directory.
+    /// The cluster's directory. Empty if that is the root of the target.
     pub(super) cluster: String,
     pub(super) created_ms: u64,
     pub(super) id: String,
@@ -128,7 +128,7 @@ pub(super) struct Directory {
     pub(super) is_skewed: bool,
 }
 
-/// The end of a directory when another one has continued it.
+/// The directory that this one continues, and where it ended at the time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Parent {
     pub(super) id: String,
@@ -137,7 +137,7 @@ pub(super) struct Parent {
 }
 
 impl Directory {
-    /// A name that no node has given counts as a directory of format 1.
+    /// An unrecognised name is treated as format 1.
     pub(super) fn parse(path: &str) -> Self {
         let (cluster, name) = path.rsplit_once('/').unwrap_or(("", path));
         let mut parts = name.split('_');

@@ -1,4 +1,4 @@
-//! Rebuilds the store as it was at a moment.
+//! Rebuilds the store at a restore point, by loading a full backup and replaying the log entries after it.
 
 use std::cmp::Ordering;
 use std::io::{self, BufReader, ErrorKind, Read};
@@ -30,7 +30,7 @@ pub(super) enum Goal {
 }
 
 impl Goal {
-    /// Compares a moment with the goal.
+    /// Whether `moment` is before, at or after the goal.
     pub(super) fn locate(self, moment: Moment) -> Ordering {
         match self {
             Self::Revision(revision) => moment.revision.cmp(&revision),
@@ -42,9 +42,9 @@ impl Goal {
 /// Why a replay has not reached its goal.
 #[derive(Debug, Default)]
 pub(super) struct ReplayFailure {
-    /// The objects that are missing or damaged. Empty if the chain does not have the goal.
+    /// The objects that are missing or corrupt. Empty if the chain does not have the goal.
     pub(super) problems: Vec<String>,
-    /// The newest moment before the goal that can be restored.
+    /// The latest restore point before the goal.
     pub(super) newest: Option<Moment>,
 }
 
@@ -53,12 +53,12 @@ pub(super) struct ReplayFailure {
 pub(super) struct Reader<'a> {
     pub(super) location: &'a Location,
     pub(super) target: &'a dyn Target,
-    /// Gets the object in progress, and the number of bytes that were read from it since the last call.
+    /// Called with the current object and the number of bytes read since the last call.
     pub(super) progress: &'a dyn Fn(&Object, u64),
     pub(super) allowance: Allowance,
 }
 
-/// A store, and the moment to which it belongs.
+/// A rebuilt store and its restore point.
 #[derive(Clone)]
 pub(super) struct Replayed {
     pub(super) store: Store,
@@ -67,9 +67,9 @@ pub(super) struct Replayed {
     pub(super) problems: Vec<String>,
 }
 
-/// Follows a replay.
+/// Callbacks during a replay.
 pub(super) trait Observer {
-    /// Gets an object before its entries after `applied` are applied.
+    /// Called before an object's entries after `applied` are replayed.
     fn object(&mut self, _object: &Object, _entries: &Entries, _applied: Moment) {}
 
     /// Whether [`revision`](Self::revision) is called, which makes the replay slower.
@@ -77,7 +77,7 @@ pub(super) trait Observer {
         false
     }
 
-    /// Gets the store after each new revision up to the goal.
+    /// Called after each new revision up to the goal.
     fn revision(&mut self, _store: &Store) {}
 }
 
@@ -114,7 +114,7 @@ impl Reader<'_> {
         format!("{}/{}/{first:020}-{last:020}_*.entries is missing", self.location, object.directory())
     }
 
-    /// Describes an error that concerns the object, and passes each other one on.
+    /// Describes a missing, corrupt or unsupported object. Propagates any other error.
     fn problem(&self, object: &Object, error: &io::Error) -> io::Result<String> {
         self.allowance.verdict()?;
         let path = format!("{}/{}", self.location, object.key);
@@ -139,13 +139,13 @@ impl Reader<'_> {
             match format::read(file, full.bytes, Keep::Everything, &self.allowance).map(|loaded| loaded.store)
             {
                 Ok(store) if Moment::of(&store, full.end.time_ms) == full.end => Ok(store),
-                Ok(_) => Err(damaged("it has another state than its name states")),
+                Ok(_) => Err(damaged("its index or revision does not match its name")),
                 Err(ReadError::Io(error)) => Err(error),
-                Err(ReadError::Length) => Err(damaged("its length is not that of a backup")),
+                Err(ReadError::Length) => Err(damaged("invalid backup size")),
                 Err(ReadError::Damaged(reason)) => Err(damaged(&reason)),
                 Err(ReadError::Newer(format)) => Err(io::Error::new(
                     ErrorKind::Unsupported,
-                    format!("it has format {format}: upgrade this program"),
+                    format!("unsupported format {format}: upgrade this program"),
                 )),
             }
         };
@@ -155,7 +155,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Advances `replayed` to the last state that is proven, and returns whether that is the goal.
+    /// Replays as far towards the goal as the state hashes verify, and returns whether the goal was reached.
     pub(super) fn replay(
         &self,
         chain: &Chain,
@@ -171,7 +171,7 @@ impl Reader<'_> {
             if plan.is_empty() {
                 break;
             }
-            // The further objects take at most a quarter of the memory that is left, so that the store can grow.
+            // Prefetched objects take at most a quarter of the memory that is left, so that the store can grow.
             let affordable = self.allowance.reserve(plan[0].bytes)? / 4;
             while plan[1..].iter().map(|object| object.bytes).sum::<u64>() > affordable {
                 plan.pop();
@@ -274,8 +274,7 @@ fn advance(
         }
     }
     if store.checkpoint().hash != entries.hash {
-        let reason =
-            "its entries lead to another state than in the cluster, so it belongs to another history";
+        let reason = "state hash mismatch after replay; the object belongs to a different backup chain";
         return Err(io::Error::new(ErrorKind::InvalidData, reason));
     }
     let is_inside = reached != moment;

@@ -1,4 +1,5 @@
-//! States what a target can restore: from the names alone, or after a replay of all objects.
+//! Builds the reports of `kvd snapshot list` and `verify` for a continuous backup: the restorable ranges, and any
+//! missing or corrupt objects. `list` relies on object names, whereas `verify` replays everything.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -23,7 +24,7 @@ const MAX_FIRST_FULL: Duration = Duration::from_secs(3600);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Listing {
-    /// The names, which show missing objects, but no damage.
+    /// Only object names, which reveal missing objects but not corruption.
     Names,
     /// All objects. The report needs as much memory as a node.
     Contents,
@@ -33,11 +34,11 @@ pub enum Listing {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Findings {
-    /// The ranges of moments that can be restored, and the problems.
+    /// The restorable ranges and any problems, for display.
     pub text: String,
-    /// Whether no object is missing or damaged.
+    /// Whether no object is missing or corrupt.
     pub is_intact: bool,
-    /// Whether the newest moment is within the limit for its age, if there is one.
+    /// Whether the latest restore point is within the maximum age, if one was given.
     pub is_recent: bool,
     /// Whether a check has failed, but only in ways that a healthy backup can cause: its first full backup may be in
     /// progress, or its format does not record that the cluster is idle.
@@ -47,9 +48,9 @@ pub struct Findings {
 /// What can be restored from the chains of a cluster.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
-    /// The first and the last moment of each range, in ascending order.
+    /// The first and the last restore point of each range, in ascending order.
     pub(super) ranges: Vec<(Moment, Moment)>,
-    /// The moments around commands without a time.
+    /// The ranges that contain commands without an exact timestamp.
     pub(super) undated: Vec<(Moment, Moment)>,
     pub(super) problems: Vec<String>,
 }
@@ -81,7 +82,7 @@ impl Survey {
         let mut until = chain.end().index;
         let mut has_later = false;
         for full in chain.fulls().rev() {
-            // The retention keeps the objects that another chain shares, and removes the own ones after them.
+            // Retention keeps objects shared with another chain but deletes those after them, so this gap is expected.
             let reach = chain.reach(full.end.index);
             let is_base = |object: &Object| object.end.index >= until;
             if has_later
@@ -97,7 +98,7 @@ impl Survey {
                 Listing::Names => Some(survey.follow_names(reader, chain, full, until)),
                 Listing::Contents => survey.replay(reader, chain, full, until)?,
             };
-            // The retention removes a full backup before its entries. So these moments have expired since the list.
+            // Retention deletes a full backup before its entries, so this range expired after the listing.
             if has_later && survey.problems.len() > known_problems && !reader.target.exists(&full.key)? {
                 survey.problems.truncate(known_problems);
                 continue;
@@ -250,21 +251,21 @@ fn describe(text: &mut String, reader: &Reader<'_>, surveys: &[(&Chain, Survey)]
 
 fn age_problem(last: Option<Moment>, may_be_idle: bool, max_age: Duration, now_ms: u64) -> Option<String> {
     let limit = humantime::format_duration(max_age);
-    let Some(last) = last else { return Some("no moment can be restored".to_owned()) };
+    let Some(last) = last else { return Some("there is no restore point".to_owned()) };
     let age = Duration::from_millis(now_ms.abs_diff(last.time_ms));
     let seconds = humantime::format_duration(Duration::from_secs(age.as_secs()));
     match last.time_ms > now_ms {
         _ if age <= max_age => None,
         true => Some(format!(
-            "the newest moment is {seconds} in the future, so its age is unknown: check the clocks"
+            "the latest restore point is {seconds} in the future, so its age is unknown: check the clocks"
         )),
         false if may_be_idle => Some(format!(
             "the age of the backup is unknown: its last write is {seconds} old, and an idle cluster stores nothing before \
              cluster version 5. kvctl doctor shows whether the backup works"
         )),
         false => Some(format!(
-            "the newest moment is {seconds} old (expected at most {limit}): run kvctl doctor, and check that this is the \
-             target of the leader"
+            "the latest restore point is {seconds} old (expected at most {limit}): run kvctl doctor, and check that \
+             this is the leader's --backup-to target"
         )),
     }
 }

@@ -1,11 +1,11 @@
-//! Removes the objects that no moment in the time of the retention needs.
+//! Deletes the backup objects that no restore point within `--backup-retention` needs.
 //!
-//! The *base* of a chain is its newest full backup from before that time. Only objects from before a base are removed,
-//! and only after the base was read back. So the newest intact full backup, and all entries after it, stay until a newer
-//! one replaces them.
+//! The *base* of a chain is its newest full backup from before the retention period. Only objects from before a base
+//! are removed, and only after the base was read back. So the newest intact full backup, and all entries after it, stay
+//! until a newer one replaces them.
 //!
-//! Invariant (elapsed time): the age of a full backup is measured in cluster time, which no wall clock influences. That
-//! time stands still without a leader, so the objects can stay longer than the retention, but never shorter.
+//! Invariant (elapsed time): the age of a full backup is measured in cluster time, a replicated monotonic clock. It
+//! stops while there is no leader, so the objects can stay longer than the retention, but never shorter.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,13 +19,13 @@ use super::shared::{Leadership, Shared};
 use super::target::Target;
 use crate::store::stamps_of;
 
-/// The cluster time at which the retention starts, in microseconds. `None` if the cluster is younger.
+/// The start of the retention period in cluster time, in microseconds. `None` if the cluster is younger.
 pub(super) fn cutoff(shared: &Shared, leadership: &Leadership) -> Option<u64> {
     let retention = u64::try_from(shared.settings.retention.as_micros()).ok()?;
     shared.cluster_clock.micros(leadership.term).checked_sub(retention)
 }
 
-/// `catalog` has the objects of one cluster, and `own` is the chain that grows.
+/// Deletes one cluster's expired objects. `own` is the chain that this leader extends.
 pub(super) fn apply(
     target: &dyn Target,
     checks: &mut IntegrityCache,
@@ -36,7 +36,7 @@ pub(super) fn apply(
     let ends = catalog.ends();
     let Some(own) = own.or(ends.last()) else { return Ok(()) };
     checks.retain(catalog);
-    // Without objects before it, a base need not be read.
+    // If nothing precedes the base, skip the cost of verifying it.
     let is_single = ends.len() == 1 && own.fulls().nth(1).is_none();
     let cutoff = cutoff.filter(|_| !is_single || own.objects[0].end.index < own.start().index);
     let mut needed = BTreeSet::new();
@@ -64,7 +64,7 @@ pub(super) fn apply(
     for group in expired.chunk_by(|a, b| a.is_full() == b.is_full()) {
         target.remove(&group.iter().map(|object| object.key.as_str()).collect::<Vec<_>>())?;
     }
-    // A target that keeps these empty objects loses nothing.
+    // Leftover marks are harmless.
     _ = target.remove(&superseded_marks(own));
     Ok(())
 }
@@ -92,7 +92,7 @@ fn base<'a>(
     Ok(None)
 }
 
-/// The last full backup that `other` shares with `own`. The moments before it are those of `own`.
+/// The last full backup that `other` shares with `own`. Earlier restore points expire with `own`.
 fn shared_base<'a>(other: &'a Chain, own: &Chain) -> Option<&'a Object> {
     other.fulls().rev().find(|full| own.fulls().any(|same| same.key == full.key))
 }
@@ -104,7 +104,7 @@ fn keep<'a>(needed: &mut BTreeSet<&'a str>, chain: &'a Chain, base: Option<&Obje
     needed.extend(kept.map(|object| object.key.as_str()));
 }
 
-/// The first and the last mark of an entry state all that the marks between them do.
+/// Of a run of marks (idle heartbeats) at the same log index, only the first and last are needed.
 fn superseded_marks(chain: &Chain) -> Vec<&str> {
     let is_inner = |three: &&[std::sync::Arc<Object>]| {
         let is_alike = |other: &Object| {
@@ -115,8 +115,8 @@ fn superseded_marks(chain: &Chain) -> Vec<&str> {
     chain.objects.windows(3).filter(is_inner).map(|three| three[1].key.as_str()).collect()
 }
 
-/// Makes space for a full backup of `bytes` in a target that is full, but accepts short objects. Removes the newest entries
-/// of the chain, if all of them are past the retention, and only if that frees enough. Returns whether it has.
+/// Frees `bytes` for a full backup by deleting the chain's newest entries, but only if they have all expired and free
+/// enough space. Returns whether it deleted them.
 pub(super) fn make_space(
     target: &dyn Target,
     chain: &Chain,
@@ -143,9 +143,6 @@ pub(super) fn make_space(
     if stamps.map(|stamps| stamps.cluster_micros).max() > cutoff {
         return Ok(false);
     }
-    tracing::warn!(
-        freed,
-        "the target is full, so the leader replaces expired entries with a new full backup"
-    );
+    tracing::warn!(freed, "the backup target is full; replacing expired entries with a new full backup");
     target.remove(&removed).map(|()| true)
 }

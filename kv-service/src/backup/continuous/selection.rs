@@ -1,12 +1,14 @@
-//! Decides which chains a restore must consider.
+//! Decides which backup chains a restore request could refer to. If several qualify, the operator must choose.
 //!
-//! A target can have several: one for each cluster, one after each gap, and one for each copy of a cluster's disks that has
-//! run. Invariant (no silent choice): a chain is left out only if the names prove that it is not meant.
+//! A target holds one chain per cluster, another after each gap in a backup, and one per disk clone that has run.
+//! Chains that only gaps separate form a *lineage*. A *drill* is a test restore that runs beside production.
+//!
+//! Invariant (no silent choice): a chain is ruled out only if the object names prove that the operator cannot mean it.
 //!
 //! ```text
 //!           09:00       10:00       11:00
 //! disaster  A ━━━━━━━━━━┫                      A has recorded nothing since B began. B supersedes A,
-//!                       └─ B ━━━━━━━━━━━┫      and the newest moment is that of B.
+//!                       └─ B ━━━━━━━━━━━┫      and a restore of the latest state uses B.
 //!
 //! drill     A ━━━━━━━━━━┯━━━━━━┫               A has run beside B. Either can be production,
 //!                       └─ B ━━━━━━━━━━━┫      so the restore asks, even for 11:00.
@@ -22,13 +24,12 @@ use crate::store::wall_clock::TOLERANCE_MS;
 /// A running leader stores an object within this time.
 pub(super) const SILENCE_MS: u64 = INTERVAL.as_millis() as u64 + TOLERANCE_MS;
 
-/// A chain that has ended this long before a time no longer competes for it.
+/// A chain that ended this long before the requested time is no longer a candidate.
 const FORGOTTEN_MS: u64 = 3 * 24 * 3_600_000;
 
-/// The first full backup of a cluster has at most this distance from the start of its backup.
+/// A cluster takes its first full backup within this time of starting to back up.
 const FIRST_FULL_MS: u64 = 10_000;
 
-/// The moment that the operator wants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RestorePoint {
     Newest,
@@ -37,7 +38,7 @@ pub(super) enum RestorePoint {
     Time(u64),
 }
 
-/// Whether the names of a chain include the moment.
+/// Whether the chain covers the restore point, judging by object names.
 pub(super) fn covers(chain: &Chain, wanted: RestorePoint) -> bool {
     let times = || chain.objects.iter().map(|object| object.end.time_ms);
     match wanted {
@@ -49,7 +50,7 @@ pub(super) fn covers(chain: &Chain, wanted: RestorePoint) -> bool {
     }
 }
 
-/// The chain with the next name after a time. A name has only the last time of its object, so it can still have that time.
+/// The first chain whose objects all end after the requested time. Its first object may still span that time.
 pub(super) fn begins_next(all: &[Chain], wanted: RestorePoint) -> Option<&Chain> {
     let RestorePoint::Time(time_ms) = wanted else { return None };
     let first_ms = |chain: &&Chain| chain.objects[0].end.time_ms;
@@ -72,7 +73,7 @@ pub(super) fn is_one_lineage<'a>(chains: impl Iterator<Item = &'a Chain> + Clone
     chains.clone().zip(chains.skip(1)).all(|(chain, next)| is_same_lineage(chain, next))
 }
 
-/// Whether the operator may mean `other`, although only `chosen` can restore the moment. `all` has both.
+/// Whether the operator may mean `other`, although only `chosen` covers the restore point. `all` has both.
 pub(super) fn competes(
     other: &Chain,
     chosen: &Chain,
@@ -139,7 +140,7 @@ fn of_cluster<'a>(all: &'a [Chain], one: &'a Chain) -> impl Iterator<Item = &'a 
     all.iter().filter(|chain| chain.directory.cluster == one.directory.cluster)
 }
 
-/// The time in which a cluster, or one copy of it, has written to the target.
+/// The period during which a cluster, or a clone of it, wrote to the target.
 #[derive(Clone, Copy, Debug)]
 struct ActivePeriod {
     first_ms: u64,
@@ -150,12 +151,12 @@ struct ActivePeriod {
     is_age_certain: bool,
     /// A chain that begins after a gap has also run before its first object.
     may_follow_gap: bool,
-    /// The leader of another copy has found it.
+    /// Whether another clone's leader flagged the chain as diverged.
     is_flagged: bool,
 }
 
 impl ActivePeriod {
-    /// Only the objects that `chain` does not share with `rival` count, and no times from the future.
+    /// Ignores objects shared with `rival`, and timestamps in the future.
     fn of(chain: &Chain, rival: &Chain, all: &[Chain], now_ms: u64) -> Option<Self> {
         let time_of =
             |object: &Object| Some(object.end.time_ms).filter(|time| *time <= now_ms + TOLERANCE_MS);
@@ -192,12 +193,12 @@ impl ActivePeriod {
         })
     }
 
-    /// Whether it has still written after the start of `other`.
+    /// Whether this cluster was still writing after `other` started.
     const fn has_outlived(self, other: Self) -> bool {
         self.last_ms > other.first_ms + TOLERANCE_MS / 4
     }
 
-    /// Whether it may have run at that time, or may be the original of which `chosen` is a copy.
+    /// Whether this cluster may have been running at `time_ms`, or may be the original that `chosen` was copied from.
     const fn may_include(self, time_ms: u64, chosen: Self) -> bool {
         let is_concurrent = self.is_flagged || chosen.is_flagged || chosen.has_outlived(self);
         let has_begun = time_ms >= self.first_ms || (self.may_follow_gap && is_concurrent);

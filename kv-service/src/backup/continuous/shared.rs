@@ -1,7 +1,6 @@
-//! What the loops of a node's continuous backup have in common.
+//! State shared by a node's continuous backup tasks: the shipper (log entries), keeper (full backups) and monitor.
 //!
-//! The loops are async, and use the timers of their runtime. Each access to the target is a blocking job, so a target
-//! that hangs delays nothing else.
+//! The tasks are async. Every access to the target runs on a blocking thread, so a hung target delays nothing else.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,10 +27,9 @@ use crate::store::journal::Journal;
 use crate::store::wall_clock::{TOLERANCE_MS, WallClock};
 use crate::tasks::clock::ClusterClock;
 
-/// The time between two looks at the role of the node and at the journal.
+/// How often to poll the node's role and journal.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The time for a read of the store.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Shared {
@@ -55,7 +53,7 @@ pub(super) struct Shared {
 #[derive(Default)]
 pub(super) struct ActiveChain {
     pub(super) shipped: Mutex<Shipped>,
-    /// Whether a full backup leads to the end of the chain.
+    /// Whether the end of the chain can be restored from a full backup.
     pub(super) has_full: AtomicBool,
     /// Whether the keeper waits for the entries up to a new full backup.
     pub(super) is_awaited: AtomicBool,
@@ -155,19 +153,19 @@ impl Shared {
         let difference =
             theirs.map_or(0, |theirs| before.saturating_sub(theirs).max(theirs.saturating_sub(after)));
         self.clock.compare(difference <= TOLERANCE_MS, was_skewed);
-        let concern = (difference > TOLERANCE_MS).then(|| {
+        let warning = (difference > TOLERANCE_MS).then(|| {
             format!(
-                "has a clock that differs from that of this node by {} s, so --to-time can fail or warn: synchronise both \
-                 clocks",
+                "is on a server whose clock differs from this node's by {} s, so --to-time can fail or warn: \
+                 synchronise both clocks",
                 difference / 1000
             )
         });
-        self.health.set_warning(Warning::Clock, concern);
+        self.health.set_warning(Warning::Clock, warning);
         Ok(())
     }
 }
 
-/// Whether the clock of the target did not confirm that of the cluster's last leader.
+/// Whether the previous leader's clock was skewed against the target's, or never compared with it.
 pub(super) fn was_skewed(newest: Option<&Directory>) -> bool {
     newest.is_none_or(|directory| directory.is_skewed || directory.has_format_1())
 }

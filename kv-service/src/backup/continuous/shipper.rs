@@ -1,4 +1,5 @@
-//! The loop in which a leader stores its entries, and a mark if it has none.
+//! The leader's task that uploads committed log entries to the backup target every few seconds. While the cluster is
+//! idle it uploads a *mark* instead, a heartbeat that proves that the backup is still current.
 
 use std::io;
 use std::sync::Arc;
@@ -19,13 +20,13 @@ use super::shipping::{Position, PositionLost, Writer};
 use crate::store::journal::Moment;
 use crate::store::{Store, VERSION_5};
 
-/// The time after the first failure. It doubles up to [`INTERVAL`].
+/// The initial retry delay. It doubles up to [`INTERVAL`].
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The time for the confirmation of a mark.
+/// How long to wait for a quorum to confirm a mark.
 const MARK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// If the target refuses the entries for this long, the leader tries whether it takes a full backup instead.
+/// After uploads have failed for this long, the leader tries to start a new chain with a full backup.
 const RESCUE_AFTER: Duration = Duration::from_secs(20);
 
 pub(super) async fn run(shared: Arc<Shared>) {
@@ -65,7 +66,7 @@ pub(super) async fn take_mark(shared: &Shared, leadership: &Leadership) -> Optio
         .then_some(Mark { at: Moment { index, revision, time_ms }, cluster_ms })
 }
 
-/// The work of one term.
+/// The upload state for one leadership term.
 struct Shipper<'a> {
     shared: &'a Arc<Shared>,
     leadership: Leadership,
@@ -144,7 +145,8 @@ impl Shipper<'_> {
         self.ship_all(mark.ok().flatten()).await
     }
 
-    /// The node cannot confirm its journal any more, so it starts no new chain.
+    /// The final upload. It never starts a new chain, because the node can no longer confirm that its journal is
+    /// current.
     async fn last_round(&mut self) -> io::Result<()> {
         if self.position.is_none() {
             let catalog = self.list().await?;
@@ -212,7 +214,7 @@ impl Shipper<'_> {
     }
 
     /// Starts a new chain with a full backup, for a target that has no space for the entries. The newest state matters
-    /// more than the moments before it, and the retention frees space only after a newer full backup.
+    /// more than the restore points before it, and the retention frees space only after a newer full backup.
     async fn rescue(&mut self) -> io::Result<()> {
         let catalog = self.list().await?;
         let Some(mut old) = self.position.clone() else { return Ok(()) };
@@ -241,7 +243,7 @@ impl Shipper<'_> {
         if self.position.as_ref().is_some_and(|old| old.next + 1 < position.next && old.path != position.path)
         {
             tracing::warn!(
-                "the target has no space for the entries, so the backup continues with a full backup"
+                "the backup target has no space for log entries, so the backup continues with a full backup"
             );
             self.current = Arc::default();
         }
@@ -289,7 +291,7 @@ fn discard_start(writer: Writer<'_>, position: &Position) -> io::Result<()> {
 
 fn report_gap(revision: u64) {
     tracing::warn!(
-        "this node cannot continue the backup after revision {revision}, so it starts with a new full backup; the moments \
-         in between cannot be restored"
+        "this node cannot continue the backup after revision {revision}, so it starts with a new full backup; the \
+         revisions in between cannot be restored"
     );
 }

@@ -1,4 +1,5 @@
-//! The place at which a leader extends a chain with the entries of its journal.
+//! Appends log entries from the node's journal (its buffer of applied entries) to a backup chain. A [`Position`] is the
+//! upload cursor: a new leader either finds a chain that its log continues, or starts a new chain.
 
 use std::io;
 
@@ -34,7 +35,8 @@ pub(super) struct Position {
     pub(super) next: u64,
     /// The time of the last object.
     pub(super) time_ms: u64,
-    /// What the name of a new directory needs from those of the cluster: the last creation, and the first one.
+    /// When the cluster's latest directory was created, and when its backup began. Both are used to name a new
+    /// directory.
     created_ms: u64,
     since_ms: u64,
 }
@@ -44,7 +46,7 @@ pub(super) struct Position {
 pub(super) enum PositionLost {
     #[error("the object {0} has disappeared")]
     Object(String),
-    #[error("the target is slower than the writes of the clients")]
+    #[error("uploads cannot keep up with client writes")]
     Entries,
 }
 
@@ -65,7 +67,7 @@ fn own_entries(journal: &Journal, first: u64, last: u64) -> io::Result<Fingerpri
     Ok(found)
 }
 
-/// Whether the entries of a chain are the start of those that this node has applied.
+/// Whether the chain is a prefix of the log that this node has applied.
 pub(super) fn journal_continues(
     Writer { target, journal, .. }: Writer<'_>,
     chain: &Chain,
@@ -165,7 +167,7 @@ impl Position {
         Ok(bytes)
     }
 
-    /// An entry is neither older than the object before it, nor from the future.
+    /// The range of plausible timestamps: not before the previous object, and not in the future.
     fn possible_times(&self, clock: &WallClock) -> std::ops::RangeInclusive<u64> {
         let latest = clock.steady_ms().map_or(0, |now| now + TOLERANCE_MS);
         let is_known = self.last.is_some() && self.time_ms <= latest;
@@ -173,8 +175,8 @@ impl Position {
         earliest.max(1)..=latest
     }
 
-    /// Returns the position for the next object. Enforces invariant `own folder`. In format 1, all leaders of a chain
-    /// share its directory, because the programs of that format know no other way.
+    /// Returns the position for the next object. Enforces invariant `own directory`. In format 1, all leaders of a chain
+    /// share its directory, because older releases expect that.
     fn in_own_directory(&self, writer: Writer<'_>, has_format_2: bool) -> Self {
         let is_skewed = has_format_2 && writer.clock.is_skewed();
         let fits = match has_format_2 {

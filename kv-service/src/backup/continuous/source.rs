@@ -1,4 +1,4 @@
-//! Reads the target of a continuous backup: lists what it can restore, and rebuilds the store at a moment.
+//! Opens a continuous backup for reading: lists its restore points, and rebuilds the store at a revision or time.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -25,7 +25,7 @@ use crate::store::wall_clock::{SystemClock, system_ms};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a report starts again because the target has changed under it.
+/// How many times to retry a report if the target changes during it.
 const MAX_RETRIES: usize = 3;
 
 /// The objects in the target of a continuous backup, or in the directory of one of its clusters.
@@ -39,7 +39,7 @@ pub struct ContinuousBackup {
     pub(super) chains: Vec<Chain>,
 }
 
-/// A moment, with the chain that it belongs to.
+/// The backup chain selected for a restore, and the store rebuilt from it.
 pub(super) struct Selected<'a> {
     pub(super) chain: &'a Chain,
     pub(super) replayed: Replayed,
@@ -56,7 +56,7 @@ fn refused<T>(reason: String) -> Result<T, BackupError> {
     Err(BackupError::Options { reason })
 }
 
-/// Returns the directory above a path, and its last name.
+/// Splits a path into its parent and last component.
 fn split(path: &Path) -> Option<(PathBuf, String)> {
     let path = if path.is_dir() { path.canonicalize().ok()? } else { path.to_owned() };
     Some((path.parent()?.to_owned(), path.file_name()?.to_str()?.to_owned()))
@@ -71,8 +71,10 @@ impl ContinuousBackup {
         if let Err(error) = path.try_exists()
             && error.kind() == io::ErrorKind::PermissionDenied
         {
-            let source =
-                io::Error::new(error.kind(), format!("{error}; run the command as the user of the nodes"));
+            let source = io::Error::new(
+                error.kind(),
+                format!("{error}; run the command as the user that runs the nodes"),
+            );
             return Err(BackupError::Read { path: path.to_owned(), source });
         }
         if !path.is_dir() && (path.exists() || !path.to_string_lossy().contains("://")) {
@@ -101,7 +103,7 @@ impl ContinuousBackup {
         }
     }
 
-    /// Names the variables that would concern this target, but have no effect.
+    /// Returns a warning for each S3 or proxy environment variable that is set but ignored.
     #[must_use]
     pub fn warnings(path: &Path) -> Vec<String> {
         let bucket =
@@ -141,8 +143,8 @@ impl ContinuousBackup {
         Self::of(&self.path, self.location.clone(), target, Arc::clone(&self.clock), self.chosen.clone())
     }
 
-    /// Lists the target again, and returns the new list if it differs in more than growth. A list is not atomic, and the
-    /// retention runs at any time, so one list proves no loss.
+    /// Lists the target again, and returns the new listing if it changed other than by growing. Listings are not atomic
+    /// and race with retention, so a single listing cannot prove that an object is lost.
     fn if_changed(&self) -> Result<Option<Self>, BackupError> {
         let end = self.chains.last().map_or(0, |chain| chain.end().index);
         let keys = |source: &Self| -> BTreeSet<String> {
@@ -165,9 +167,8 @@ impl ContinuousBackup {
         if let Some(shortage) = Shortage::of(error) {
             return BackupError::Read { path: self.path.clone(), source: shortage.into() };
         }
-        let text = format!(
-            "{error}; this says nothing about the backup: make the target available, and repeat the command"
-        );
+        let text =
+            format!("{error}; this says nothing about the backup: make the target available and retry");
         BackupError::Read { path: self.path.clone(), source: io::Error::new(error.kind(), text) }
     }
 
@@ -194,8 +195,8 @@ impl ContinuousBackup {
         })
     }
 
-    /// Restores all full backups, and applies all entries. Returns the ranges of moments that can be restored, as a
-    /// text, and whether all objects are intact. Needs as much memory as a node.
+    /// Loads every full backup and replays every entry, which takes as much memory as a node. Returns a description of
+    /// the restorable ranges, and whether all objects are intact.
     pub fn verify(&self, progress: &dyn Fn(&str)) -> (String, bool) {
         match self.report(Listing::Contents, None, progress) {
             Ok(findings) => (findings.text, findings.is_intact),
@@ -203,7 +204,7 @@ impl ContinuousBackup {
         }
     }
 
-    /// Lists the moments that can be restored, and checks that the newest one is at most `max_age` old.
+    /// Lists the restorable ranges, and checks that the latest restore point is at most `max_age` old.
     ///
     /// # Errors
     /// The target is not available.
@@ -232,11 +233,11 @@ impl ContinuousBackup {
         Ok(findings)
     }
 
-    /// Rebuilds the store as it was at a moment. A restore of the result always advances the revision.
+    /// Rebuilds the store as it was at a restore point. A restore of the result always advances the revision.
     ///
     /// # Errors
-    /// [`BackupError::Incomplete`] if an object is missing or damaged, and [`BackupError::Options`] if the backup never
-    /// had the moment, or several chains may have it.
+    /// [`BackupError::Incomplete`] if an object is missing or corrupt, and [`BackupError::Options`] if the backup never
+    /// had the restore point, or several chains may have it.
     pub fn read(&self, moment: &MomentArgs, progress: &dyn Fn(&str)) -> Result<Backup, BackupError> {
         self.read_for(moment, &RestoreOptions::default(), progress)
     }
@@ -280,8 +281,11 @@ impl ContinuousBackup {
         let is_other = |other: &&Chain| !selection::is_in_lineage(chain, other);
         let others: Vec<_> = source.chains.iter().filter(is_other).collect();
         if !others.is_empty() {
-            warnings.push(format!("the target also has {}. If the chosen one was only a drill, it can lack writes of production: then name \
-                 the directory of production instead", source.choices(&others, " and ")));
+            warnings.push(format!(
+                "the target also has {}. If the selected backup came from a drill, it may lack production writes: pass \
+                 the production cluster's directory instead",
+                source.choices(&others, " and ")
+            ));
         }
         let mut backup = Backup::new(&self.path, store, warnings);
         let neighbours = source.neighbours();
@@ -315,7 +319,7 @@ impl ContinuousBackup {
             return Ok(None);
         };
         progress(&format!(
-            "waiting {} s for the next object of a cluster that may still run",
+            "waiting {} s to see whether a cluster is still writing to the target",
             pause_ms.div_ceil(1000)
         ));
         self.after(Duration::from_millis(pause_ms)).map(Some)
@@ -333,15 +337,15 @@ impl ContinuousBackup {
         let grows = |chain: &Chain| !earlier.chains.iter().any(|old| old.end() == chain.end());
         if options.bump_revision > 0 && self.chains.iter().any(grows) {
             return refused(format!(
-                "a cluster still writes to {}, so --bump-revision would give each member another revision: remove that flag \
-                 and --mark-compacted, or stop the cluster",
+                "a cluster still writes to {}, so --bump-revision would give each member a different revision: remove \
+                 that flag and --mark-compacted, or stop the cluster",
                 self.location
             ));
         }
         if !matches!(wanted, RestorePoint::Time(_)) && moment.index == chain.end().index && grows(chain) {
             return refused(format!(
-                "the cluster still writes to {}, so each member could restore another moment: use --to-time {} on all \
-                 members, or stop the cluster",
+                "the cluster still writes to {}, so each member could restore a different point in time: use --to-time \
+                 {} on all members, or stop the cluster",
                 self.location,
                 Time(moment.time_ms)
             ));
@@ -349,7 +353,7 @@ impl ContinuousBackup {
         Ok(())
     }
 
-    /// Restores the moment from the only chain that can be meant.
+    /// Rebuilds the store at the restore point. Fails if the choice of chain is ambiguous.
     pub(super) fn find(
         &self,
         reader: &Reader<'_>,
@@ -375,7 +379,7 @@ impl ContinuousBackup {
         {
             return Err(self.ambiguous(&meant));
         }
-        // Two copies of a cluster share their first moments, and the two sides of a gap can share a revision.
+        // Two copies of a cluster share their first restore points, and the two sides of a gap can share a revision.
         let mut found: Option<Selected<'_>> = None;
         let mut failure = None;
         for &chain in candidates.iter().rev() {
@@ -409,12 +413,16 @@ impl ContinuousBackup {
         };
         let restored = reader.restore(chain, goal).map_err(|error| self.unavailable(&error))?;
         let mut replayed = restored.map_err(|stopped| self.explain(chain, stopped, wanted))?;
-        replayed.problems.iter_mut().for_each(|problem| problem.push_str("; this moment does not need it"));
+        replayed
+            .problems
+            .iter_mut()
+            .for_each(|problem| problem.push_str("; this restore point does not need it"));
         if let RestorePoint::Time(time_ms) = wanted {
             replayed.moment.time_ms = time_ms;
         }
         if cut.is_some_and(|cut| cut.is_skewed) {
-            let warning = "the clocks of the leader and of the target differed then, and the time is that of the leader";
+            let warning =
+                "the leader's and the target's clocks disagreed at that time; using the leader's clock";
             replayed.problems.push(warning.to_owned());
         }
         Ok(replayed)
@@ -431,8 +439,8 @@ impl ContinuousBackup {
                 Err(self.explain(chain, stopped, RestorePoint::Time(time_ms)))
             }
             Err(TimeLookupError::Undated(first, last)) => refused(format!(
-                "{} has no certain times between {} and {}, because a clock was wrong, or a restart has lost them: choose a \
-                 revision from {} to {} with --to-revision",
+                "{} has no reliable timestamps between {} and {}, because a clock was wrong or a restart lost them: \
+                 choose a revision from {} to {} with --to-revision",
                 self.location,
                 Time(first.time_ms),
                 Time(last.time_ms),
@@ -442,7 +450,7 @@ impl ContinuousBackup {
             Err(TimeLookupError::Several(cuts)) => {
                 let range = |cut: &Cut| format!("from {} to {}", cut.revisions.0, cut.revisions.1);
                 refused(format!(
-                    "a clock has gone back, so {} has this time more than once: choose a revision {} with --to-revision",
+                    "a clock jumped backwards, so {} has this time more than once: choose a revision {} with --to-revision",
                     self.location,
                     cuts.iter().map(range).collect::<Vec<_>>().join(", or ")
                 ))
@@ -496,18 +504,16 @@ impl ContinuousBackup {
 
     pub(super) fn ambiguous(&self, chains: &[&Chain]) -> BackupError {
         let kind = match chains.iter().all(|chain| chain.directory.cluster == chains[0].directory.cluster) {
-            true => {
-                "several histories of its cluster, because a copy of the disks has run, or a clock was wrong"
-            }
+            true => "several backup chains (a copy of the disks ran, or a clock was wrong)",
             false => "several clusters",
         };
         let choices = self.choices(chains, " or ");
         BackupError::Options {
-            reason: format!("{} may have this moment of {kind}: name one of {choices}", self.location),
+            reason: format!("{} may have this restore point in {kind}: name one of {choices}", self.location),
         }
     }
 
-    /// Explains that no chain has the moment.
+    /// Explains that no chain has the restore point.
     fn outside(&self, wanted: RestorePoint) -> BackupError {
         let restorable: Vec<_> = self.chains.iter().filter(|chain| chain.fulls().next().is_some()).collect();
         let is_one_lineage = selection::is_one_lineage(restorable.iter().copied());
@@ -520,11 +526,13 @@ impl ContinuousBackup {
             _ if !is_one_lineage => format!("it has {}", self.choices(&restorable, " and ")),
             (Some(newest), _) => newest_before(newest),
             (None, Some(oldest)) => {
-                format!("the oldest moment that can be restored is {}", shown(oldest.start()))
+                format!("the oldest restore point is {}", shown(oldest.start()))
             }
             (None, None) => "it has no full backup yet".to_owned(),
         };
-        BackupError::Options { reason: format!("{} does not have this moment; {advice}", self.location) }
+        BackupError::Options {
+            reason: format!("{} does not have this restore point; {advice}", self.location),
+        }
     }
 
     pub(super) fn explain(
@@ -545,18 +553,14 @@ impl ContinuousBackup {
             .rfind(|other| other.restorable_index() == Some(other.end().index));
         let advice = match newest.or(earlier.map(Chain::end)) {
             Some(newest) => newest_before(newest),
-            None => "no earlier moment can be restored: kvd snapshot verify lists the later ones".to_owned(),
+            None => "there is no earlier restore point: kvd snapshot verify lists the later ones".to_owned(),
         };
         BackupError::Incomplete { reason: format!("{}; {advice}", problems.join("; ")) }
     }
 }
 
 fn newest_before(newest: Moment) -> String {
-    format!(
-        "the newest moment before it that can be restored is {}: use --to-revision {}",
-        shown(newest),
-        newest.revision
-    )
+    format!("the closest earlier restore point is {}: use --to-revision {}", shown(newest), newest.revision)
 }
 
 fn is_same_state(first: &Selected<'_>, chain: &Chain, other: &Replayed) -> bool {

@@ -1,5 +1,5 @@
-//! Finds the newest object of a cluster with a few short lists. A target gets 17,280 objects a day, so a list of all of
-//! them can take longer than the lag that a follower must notice.
+//! Finds a cluster's latest backup object without listing the whole target. A target gains 17,280 objects a day, so a
+//! full listing can take longer than the lag that a follower must detect.
 //!
 //! Directory names ascend with their creation, and object names with the log index. So a list can start near the end.
 
@@ -11,10 +11,10 @@ use super::target::Target;
 /// The leader's directory is the last one, unless its predecessor or a copy of the disks has created one later.
 const MAX_DIRECTORIES: usize = 8;
 
-/// Each further list of a directory starts this many times as far back.
+/// The factor by which the search window grows after a miss.
 const WIDENING: u64 = 16;
 
-/// A directory without an object in this time before the newest one has ended.
+/// A directory whose last object is this much older than the latest one is inactive.
 const ALIVE_MS: u64 = 30_000;
 
 /// The directories that the leaders of a cluster have created, oldest first.
@@ -62,7 +62,7 @@ fn list(target: &dyn Target, directory: &str, after: &str) -> io::Result<Vec<Obj
     Ok(target.list(directory, after)?.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes)).collect())
 }
 
-/// After a return to older disks, a directory that has ended has the highest indexes, and must not hide a lag.
+/// Ignores inactive directories. After a revert to older disks they have the highest indexes, which would hide a lag.
 fn newest(objects: &[Object]) -> Option<&Object> {
     let last = objects.iter().max_by_key(|object| &object.key)?;
     let is_alive = |object: &&Object| {

@@ -1,4 +1,4 @@
-//! The place where a continuous backup keeps its objects.
+//! The object storage interface of the continuous backup. A *target* is a directory or an S3 bucket.
 //!
 //! All calls block. A node makes them on blocking threads, so a target that hangs delays nothing else.
 
@@ -33,7 +33,7 @@ pub(crate) trait Target: Send + Sync {
 
     fn open(&self, key: &str) -> io::Result<Box<dyn Read + '_>>;
 
-    /// Stores an object of this length durably. It appears whole, or not at all.
+    /// Stores an object of this length atomically and durably.
     fn create(&self, key: &str, bytes: u64, contents: Contents<'_>) -> io::Result<()>;
 
     /// Removes objects, which need not exist.
@@ -65,7 +65,7 @@ impl Location {
         if directory.is_empty() { self.to_string() } else { format!("{self}/{directory}") }
     }
 
-    /// Describes what is probably not as the operator intends.
+    /// Returns warnings about likely misconfiguration.
     pub(super) fn warnings(&self) -> Vec<String> {
         match self {
             Self::Directory(root) if root.is_relative() => vec![format!(
@@ -78,8 +78,8 @@ impl Location {
         }
     }
 
-    /// Makes no request. A node passes its data directory, so that the target leaves enough disk space for it. Without one,
-    /// the calls outlast a short outage, because no loop repeats them.
+    /// Opens the target without making a request. A node passes its data directory, to reserve disk space for it.
+    /// Offline tools pass `None`, and get longer S3 retries because they have no retry loop of their own.
     pub(crate) fn open(&self, data_dir: Option<&Path>) -> io::Result<Box<dyn Target>> {
         match self {
             Self::Directory(root) => Ok(Box::new(Directory::new(root, data_dir))),

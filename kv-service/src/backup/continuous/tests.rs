@@ -277,7 +277,7 @@ fn each_revision_and_time_is_restored_across_two_leaders() {
             assert_eq!(place.time(*time), Ok(*revision));
         }
         assert!(place.revision(33).unwrap_err().to_string().contains("use --to-revision 32"));
-        assert!(place.revision(1).unwrap_err().to_string().contains("the oldest moment"));
+        assert!(place.revision(1).unwrap_err().to_string().contains("the oldest restore point"));
     }
 }
 
@@ -322,7 +322,7 @@ fn an_unusable_object_is_named_with_the_newest_moment_before_it() {
         ("is missing", &|place, object| fs::remove_file(place.path(object)).unwrap()),
         ("checksum", &|place, object| place.damage(object)),
         ("too short", &|place, object| fs::write(place.path(object), "").unwrap()),
-        ("another history", &|place, object| _ = fs::copy(&foreign, place.path(object)).unwrap()),
+        ("a different backup chain", &|place, object| _ = fs::copy(&foreign, place.path(object)).unwrap()),
         ("its name", &|place, object| {
             _ = fs::copy(place.path(&place.entries()[1]), place.path(object)).unwrap()
         }),

@@ -1,8 +1,9 @@
-//! Finds the last entry of a chain at a time.
+//! Maps a wall-clock time to a log index in a backup chain, for `--to-time`.
 //!
-//! The entries and the marks are *points* in the order of the log. The answer is the place at which their times pass the
-//! given one. With correct clocks, there is one such *crossing*. A wrong clock can add others, and can leave commands
-//! without a time. The answer is then the only crossing that nothing contradicts, or there is none.
+//! Entries and marks (idle heartbeats) are timestamped *points* in log order. A *crossing* is a pair of points whose
+//! timestamps enclose the requested time. Correct clocks give exactly one crossing, but a wrong clock can add more, or
+//! leave commands without a timestamp. The lookup succeeds only if exactly one crossing is consistent with the other
+//! timestamps.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,27 +20,26 @@ use crate::store::journal::Moment;
 use crate::store::stamps_of;
 use crate::store::wall_clock::TOLERANCE_MS;
 
-/// The numbers of objects on each side of a crossing that the search reads, until it has a time on both sides.
+/// How many objects to read on each side of a crossing: first a few, then more if those lack timestamps.
 const WINDOWS: [usize; 2] = [2, 40];
 
-/// The last entry at a time.
+/// The last log entry at or before the requested time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cut {
     pub(super) index: u64,
     /// The revisions of the objects around it.
     pub(super) revisions: (u64, u64),
-    /// Whether the clock of the target has contradicted the one that gave the times.
+    /// Whether the leader's clock disagreed with the target's.
     pub(super) is_skewed: bool,
 }
 
-/// Why a chain has no entry for a time.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum TimeLookupError {
     /// The time is before the first point, or after the last one.
     Outside,
-    /// The times of the commands between these moments are not known. Their revisions are those of whole objects.
+    /// The times of the commands between these restore points are not known. Their revisions are those of whole objects.
     Undated(Moment, Moment),
-    /// An object around the time is missing or damaged. This entry is the last one before it.
+    /// An object around the time is missing or corrupt. This entry is the last one before it.
     Unreadable(u64),
     /// The clock has shown this time more than once.
     Several(Vec<Cut>),
@@ -237,7 +237,7 @@ fn elapsed_ms(before: Point, after: Point) -> Option<u64> {
     after.cluster_ms?.checked_sub(before.cluster_ms?)
 }
 
-/// The cluster time loses each pause of its leader.
+/// Allows some slack, because cluster time does not advance while the leader is paused.
 const fn is_about(elapsed_ms: u64, clock_ms: u64) -> bool {
     elapsed_ms.abs_diff(clock_ms) <= TOLERANCE_MS / 2 + elapsed_ms / 100
 }
@@ -248,7 +248,7 @@ fn crossings(points: &[Point], time_ms: u64) -> Vec<Crossing> {
     let mut undated = None;
     let mut latest = 0;
     for &point in points {
-        // The clocks of two leaders differ a little. Such a step back counts as no step.
+        // Ignore small backward steps, because the clocks of successive leaders differ slightly.
         let own =
             point.date.time_ms().map(|own| if own + TOLERANCE_MS >= latest { own.max(latest) } else { own });
         if point.date.is_exact() {

@@ -1,5 +1,5 @@
-//! Plans the undo of a range of keys, for `kvctl undo`. That program runs `kvd snapshot plan-undo`, because it has neither
-//! the store nor a client for buckets.
+//! Plans `kvctl undo` for a key range, by comparing the keys before and after a mistake in the continuous backup.
+//! `kvctl` contains neither the store nor an S3 client, so it runs `kvd snapshot plan-undo` for this.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -21,7 +21,7 @@ use crate::config::undo::UndoArgs;
 use crate::store::Store;
 use crate::store::export::Record;
 
-/// The time between two lists of a target that lacks the newest revision.
+/// How often to poll a target that lacks the newest revision.
 const PAUSE: Duration = Duration::from_secs(1);
 
 const SILENCE: Duration = Duration::from_millis(SILENCE_MS);
@@ -65,20 +65,20 @@ fn is_undisputed(chains: &[Chain]) -> bool {
     chains.iter().all(|chain| !chain.is_flagged) && selection::is_one_lineage(chains.iter())
 }
 
-/// Warns of the keys that did not exist at the moment, and were deleted. `deletions` has their number for each revision.
+/// Warns about keys that were created after the restore point and then deleted. `deletions` counts them by revision.
 fn warn_of_later_keys(plan: &mut Plan, deletions: &BTreeMap<u64, u64>) {
     let Some((revision, most)) = deletions.iter().max_by_key(|(_, count)| **count) else { return };
     let before = revision - 1;
     plan.later_revision = Some(before);
     plan.warnings.push(format!(
-        "{} keys were created after this moment and then deleted, and do not come back. Revision {revision} has deleted \
-         {most} of them: --to-revision {before} includes those",
+        "{} keys were created after this restore point and then deleted, so they will not be restored. Revision \
+         {revision} deleted {most} of them: --to-revision {before} includes those",
         deletions.values().sum::<u64>()
     ));
 }
 
 impl ContinuousBackup {
-    /// Writes the changes that give a range of keys its values at a moment, as lines of JSON.
+    /// Writes, as JSON lines, the changes that return a key range to its values at a restore point.
     ///
     /// # Errors
     /// The errors of [`read`](Self::read), or the backup does not have the end of the mistake.
@@ -143,8 +143,8 @@ impl ContinuousBackup {
         self.chains = all.into_iter().filter(|chain| self.cluster_of(chain) == cluster).collect();
         if self.chains.is_empty() {
             let reason = format!(
-                "the target has no directory of the running cluster {cluster}. An undo needs the backup of this cluster, \
-                 under that name. For the keys of another one, restore its backup beside this one, and use kvctl export"
+                "the target has no directory for the running cluster {cluster}. Undo needs this cluster's own backup, \
+                 under that name. To get keys from another cluster, restore its backup separately and use kvctl export"
             );
             return Err(BackupError::Options { reason });
         }
@@ -160,13 +160,13 @@ impl ContinuousBackup {
                 args.revision
             ),
             (Some(later), _) => format!(
-                "the backup has a gap after {end}. For a mistake after the gap, choose a moment from {} on. For one \
-                 before it, give its end with --as-of",
+                "the backup has a gap after {end}. For a mistake after the gap, choose a restore point from {} on. For \
+                 a mistake before the gap, say when it ended with --as-of",
                 shown(later.start())
             ),
             (None, _) => format!(
                 "the backup ends with {end}, and the cluster has revision {}: kvctl doctor shows why. For a mistake \
-                 before that moment, give its end with --as-of",
+                 before the end of the backup, say when it ended with --as-of",
                 args.revision
             ),
         }
@@ -214,7 +214,7 @@ impl ContinuousBackup {
             else {
                 continue;
             };
-            // Without the end of the mistake, each write can be a wanted one.
+            // Without `--as-of`, any write may be intentional.
             let is_mistake = has_as_of || (step.action == Action::Restore && !trace.was_written_again);
             if later.contains(&key) || !is_mistake {
                 step.action = Action::Changed;

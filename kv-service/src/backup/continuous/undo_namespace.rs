@@ -41,8 +41,8 @@ impl<'a> NamespacePlanner<'a> {
         Self { backup, reader, timeline: Timeline::new(&namespace), namespace, warnings: Vec::new() }
     }
 
-    /// Returns the namespace's keys at a point, or with [`RestorePoint::Newest`] just before its last deletion. The plan's
-    /// revision is 0 if the backup has no deletion. `kvctl` judges the point by the plan's lifetimes.
+    /// Returns the namespace's keys at a point, or with [`RestorePoint::Newest`] just before its last deletion. The
+    /// plan's revision is 0 if the backup has no deletion. `kvctl` judges the point by the plan's lifetimes.
     pub(super) fn plan(mut self, wanted: RestorePoint) -> Result<(Plan, Vec<Step>), BackupError> {
         let point = match wanted {
             RestorePoint::Newest => self.search(u64::MAX)?.map(RestorePoint::Revision),

@@ -1,4 +1,4 @@
-//! The users and roles in the database of etcd.
+//! Encodes users and roles as etcd stores them in its database.
 //!
 //! ```text
 //! bucket     key           value

@@ -1,7 +1,7 @@
-//! Writes a database of bbolt, the storage engine of etcd: named *buckets*, each a B+ tree of pages.
+//! Writes a database for bbolt, etcd's storage engine: named *buckets*, each a B+ tree of pages.
 //!
 //! ```text
-//! page            id u64 | kind u16 | elements u16 | further pages u32 | elements | their keys and values
+//! page            id u64 | kind u16 | elements u16 | overflow pages u32 | elements | their keys and values
 //! meta (0 and 1)  page header | magic u32 | version u32 | page size u32 | flags u32 | root page u64
 //!                 | sequence u64 | free list u64 | pages u64 | transaction u64 | FNV-1a u64
 //! branch element  offset u32 | key length u32 | child page u64
@@ -46,7 +46,7 @@ const ROOT: u64 = 2;
 /// With the keys of revisions, a branch with this many children fits into one page.
 const MAX_CHILDREN: usize = 112;
 
-/// A leaf grows by further pages while more than one in this many of its bytes is unused.
+/// A leaf spills into overflow pages while more than 1/N of its bytes would be unused.
 const UNUSED_PART: usize = 8;
 
 pub(crate) fn checksum(bytes: &[u8]) -> u64 {
@@ -125,7 +125,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Gives a name to the records since the last call.
+    /// Finishes the current bucket under this name.
     pub(super) fn end_bucket(&mut self, name: &'static str) -> io::Result<()> {
         self.end_node(LEAF)?;
         loop {
@@ -213,7 +213,7 @@ impl Node {
 }
 
 fn header(id: u64, kind: u16, elements: usize, pages: usize) -> Vec<u8> {
-    let count = u16::try_from(elements).expect("a node has short elements only within a few pages");
+    let count = u16::try_from(elements).expect("a node has fewer than 65,536 elements");
     let mut header = Vec::with_capacity(HEADER_BYTES + elements * ELEMENT_BYTES);
     header.extend(id.to_le_bytes());
     header.extend([kind, count].map(u16::to_le_bytes).as_flattened());

@@ -1,7 +1,7 @@
 //! Reads the data directory of a stopped etcd, or the result of `etcdutl snapshot restore`.
 //!
 //! etcd commits its database every 100 ms, so the database can lack acknowledged writes. A takeover replays them from
-//! the log. For the offline commands, the log is only the proof that the database lacks none.
+//! the WAL. Offline commands read the WAL only to check that the database is complete.
 //!
 //! Invariant (look only): no file changes. A lock on the database keeps etcd from starting meanwhile.
 
@@ -57,12 +57,12 @@ impl Member {
     }
 }
 
-/// Why the data of etcd cannot be used. It is the source of a [`BackupError::Read`].
+/// Why etcd's data cannot be used. It is the source of a [`BackupError::Read`].
 #[derive(Debug, thiserror::Error)]
 #[error("contains the data of etcd, which is unchanged: {0}")]
 pub(crate) struct Unusable(pub(crate) String);
 
-/// A data directory of etcd.
+/// An etcd data directory.
 pub(crate) struct EtcdDirectory {
     dir: PathBuf,
     database: File,
@@ -134,8 +134,8 @@ impl EtcdDirectory {
             (1..HEAD_ATTEMPTS).fold(attempt(), |outcome, _| outcome.or_else(|_| attempt()))?;
         let log_dir = log_dir.map_or_else(|| dir.join(MEMBER).join(ETCD_LOG), Path::to_owned);
         let log = Log::read(&log_dir, head.applied, through.max(head.applied)).map_err(|error| {
-            let problem = format!("cannot read the log of etcd in {}: {error}", log_dir.display());
-            let advice = "If the log is elsewhere, start kvd etcd with etcd's --wal-dir. To use the database without it";
+            let problem = format!("cannot read etcd's WAL in {}: {error}", log_dir.display());
+            let advice = "If the WAL is elsewhere, start kvd etcd with etcd's --wal-dir. To use the database without it";
             unusable(dir, format!("{problem}. {advice}, {}", unproven(dir, "FLAGS")))
         })?;
         // After a restore by release 3.4, only the log has the members.
@@ -146,8 +146,10 @@ impl EtcdDirectory {
         let members: Result<_, _> = described.iter().map(|json| serde_json::from_slice(json)).collect();
         let v2_store = V2Store::read(&path.with_file_name(""), log.applied);
         let membership = v2_store.as_ref().and_then(|store| Membership::of(store, &log));
-        let mut members =
-            members.map_err(|error| BackupError::Damaged { path, reason: format!("a member: {error}") })?;
+        let mut members = members.map_err(|error| BackupError::Damaged {
+            path,
+            reason: format!("invalid member record: {error}"),
+        })?;
         if let Some(membership) = membership.as_ref().filter(|_| !log.is_restored()) {
             membership.correct(&mut members, &log);
         }
@@ -187,7 +189,7 @@ impl EtcdDirectory {
         self.length
     }
 
-    /// Adds the remedies to a doubt about the database.
+    /// Appends the remedies to `doubt`, the reason why the database may lack writes.
     pub(crate) fn explain(&self, doubt: &str) -> String {
         // Release 3.4 stores the position of its database only with a write.
         let again = "once more, without clients (with etcd 3.4, write one key), and stop it with SIGTERM";
@@ -199,8 +201,9 @@ impl EtcdDirectory {
             );
         };
         format!(
-            "{doubt} ({position}). To keep all writes, start the whole cluster of etcd {again}. To give up the last writes \
-             instead, copy {MEMBER}/{ETCD_DATABASE} to each member as saved.db, and run there, with its own name and URL: {}",
+            "{doubt} ({position}). To keep all writes, start the whole etcd cluster {again}. To give up the last writes \
+             instead, copy {MEMBER}/{ETCD_DATABASE} to each member as saved.db, and run there, with its own name and \
+             URL: {}",
             restore(&self.dir, "saved.db --skip-hash-check", &flags)
         )
     }
@@ -241,7 +244,8 @@ fn database_path(dir: &Path) -> PathBuf {
 fn open_database(dir: &Path) -> Result<File, BackupError> {
     let path = database_path(dir);
     File::open(&path).map_err(|error| {
-        let advice = "check that this user can read it. If it is lost, move the directory member away, and restore a snapshot";
+        let advice = "check that this user can read it. If it is lost, move the member directory away, and restore a \
+            snapshot";
         unusable(dir, format!("cannot open {}: {error}; {advice}", path.display()))
     })
 }
@@ -281,7 +285,7 @@ fn restore(dir: &Path, file: &str, flags: &str) -> String {
     )
 }
 
-/// The advice to restore the database without a proof.
+/// Advice on restoring the database even though it may lack writes.
 fn unproven(dir: &Path, flags: &str) -> String {
     let file = format!("{} --skip-hash-check", shell_word(&unused_old_path(dir, MEMBER).join(ETCD_DATABASE)));
     format!("run: {}", restore(dir, &file, flags))

@@ -1,6 +1,6 @@
 //! Reads a snapshot of etcd 3.4 to 3.6: a [database](super), followed by its SHA-256 hash.
 //!
-//! A restore leaves the members and alarms of etcd behind. A backup of `kvd` in this format gives the state that was saved.
+//! etcd's members and alarms are not restored. A kvd backup in this format yields exactly the state that was saved.
 
 mod access;
 mod bbolt;
@@ -36,12 +36,12 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Receives the records of the bucket `key`, in their order.
 type AddRecord<'a> = &'a mut dyn FnMut(Record<'_>) -> Result<(), ReadError>;
 
-/// Whether a database is a backup of `kvd` that etcd has not changed.
+/// Whether a database is a kvd backup that etcd has not changed.
 pub(in crate::backup) fn is_backup(file: &File, length: u64) -> bool {
     Database::is_unchanged_with(file, length, SUPPLEMENT)
 }
 
-/// Whether a database could be a backup of `kvd` whose marker is damaged. Its restore would not advance the revision.
+/// Whether a database could be a kvd backup whose marker is corrupt. Its restore would not advance the revision.
 pub(in crate::backup) fn needs_hash_check(file: &File, length: u64) -> bool {
     length % BLOCK_BYTES == HASH_BYTES && Database::is_unchanged(file)
 }
@@ -84,7 +84,7 @@ pub(in crate::backup) fn read(
     }
     if length % BLOCK_BYTES != HASH_BYTES {
         return Err(damaged(
-            "its hash is missing, so the file is cut (a copy of member/snap/db has no hash, and needs \
+            "its hash is missing, so the file is truncated (a copy of member/snap/db has no hash, and needs \
              --skip-hash-check)",
         ));
     }
@@ -229,7 +229,7 @@ fn decode(position: &[u8], value: &[u8], add: AddRecord<'_>) -> Result<(), ReadE
         Some(b"") if mod_revision == revision => {
             add(Record::Put(KeyValue { meta, key: &pair.key, value: &pair.value }))
         }
-        _ => Err(invalid(&"the record is no put or deletion of this revision")),
+        _ => Err(invalid(&"the record is neither a put nor a delete at this revision")),
     }
 }
 

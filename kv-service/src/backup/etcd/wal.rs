@@ -1,4 +1,4 @@
-//! Reads the log of etcd, to find out what its database lacks.
+//! Reads etcd's write-ahead log (WAL), to find the entries that its database has not applied.
 //!
 //! ```text
 //! SEQUENCE-INDEX.wal   frames, and then zeros
@@ -100,7 +100,7 @@ impl Unapplied {
     }
 }
 
-/// What a log tells about its database.
+/// The contents of a WAL, relative to its database.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Log {
     pub(crate) member_id: u64,
@@ -144,7 +144,7 @@ impl Log {
             read.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", place())))?;
         }
         if log.member_id == 0 {
-            return Err(io::Error::new(ErrorKind::NotFound, "it has no file *.wal with the id of a member"));
+            return Err(io::Error::new(ErrorKind::NotFound, "no *.wal file contains a member ID"));
         }
         Ok(log)
     }
@@ -235,7 +235,7 @@ impl Log {
             _ if let Some(gap) = self.gap() => Some(gap),
             0 => None,
             count => Some(format!(
-                "its database ends at entry {applied}, and lacks {count} later changes of its log"
+                "its database ends at entry {applied}, and lacks {count} later changes from its WAL"
             )),
         }
     }
@@ -304,7 +304,7 @@ impl<R: Read> Frames<R> {
         if is_torn && self.is_last {
             return Ok(None);
         }
-        Err(io::Error::new(ErrorKind::InvalidData, "the record is cut, or does not match its checksum"))
+        Err(io::Error::new(ErrorKind::InvalidData, "the record is truncated or does not match its checksum"))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Writes the store as the [database](super) of etcd.
+//! Writes the store as an [etcd database](super).
 
 use std::io::{self, BufWriter, Write};
 use std::time::Instant;
@@ -14,7 +14,7 @@ use crate::backup::format::Contents;
 use crate::store::Store;
 use crate::store::export::{Export, Record};
 
-/// The usual length of a value in that bucket.
+/// The chunk size of the supplement, the bucket that holds kvd's own state.
 const SUPPLEMENT_PART_BYTES: usize = 64 << 10;
 
 /// Returns the contents of a backup in etcd's format. `root` replaces the password with which `root` logs in to etcd.
@@ -49,7 +49,7 @@ impl Buckets {
         self.keys(writer)?;
         self.meta(writer)?;
         for lease in self.export.store().leases() {
-            // Each lease gets its whole time to live. Without checkpoints, etcd never resets a remaining time, and
+            // Each lease gets its whole TTL. Without checkpoints, etcd never resets a remaining time, and
             // would grant only that time at each renewal.
             let theirs = Lease { id: lease.id, seconds: lease.ttl_ms.div_ceil(1000), seconds_left: 0 };
             writer.put(&lease.id.to_be_bytes(), &theirs.encode_to_vec())?;

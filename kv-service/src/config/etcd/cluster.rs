@@ -1,4 +1,4 @@
-//! Reads the flags that describe the node and its cluster. `etcd` and `etcdutl` share them.
+//! Parses the etcd flags for a node's name, data directory and initial cluster, which `etcd` and `etcdutl` share.
 
 use std::collections::BTreeSet;
 use std::net::ToSocketAddrs;

@@ -1,4 +1,4 @@
-//! Finds out what a data directory contains, without changing it.
+//! Read-only checks of a data directory, used while validating the settings.
 
 use std::path::Path;
 

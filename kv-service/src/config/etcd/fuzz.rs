@@ -1,4 +1,4 @@
-//! Fuzzes etcd's settings file, and its translation.
+//! Fuzzes etcd's config file, and its translation.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,7 @@ use super::{FlagValues, Translation, table, yaml};
 use crate::fuzz::Target;
 
 impl Target {
-    /// The settings file of etcd.
+    /// The config file of etcd.
     pub const YAML: Self = Self { check, seeds };
 }
 

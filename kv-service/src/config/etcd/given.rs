@@ -10,18 +10,18 @@ use super::syntax::Kind;
 use super::table::{self, Flag};
 use crate::config::Settings;
 
-/// The start of the origin of a value that the operator has not given.
+/// The prefix with which messages describe a default value.
 pub(super) const DEFAULT_ORIGIN: &str = "etcd's default of";
 
 /// The flags that the operator has set.
 #[derive(Debug, Default)]
 pub(super) struct FlagValues {
     values: BTreeMap<&'static str, Value>,
-    /// The flags of `kvd run` that stand between those of etcd, with their values. A switch has `true` or `false`.
+    /// Any `kvd run` flags mixed in with the etcd flags. A boolean flag has the value `true` or `false`.
     pub(super) own: BTreeMap<String, String>,
-    /// Whether the values come from a settings file.
+    /// Whether the values come from a config file.
     pub(super) is_file: bool,
-    /// The lines for the log.
+    /// Warnings to log at startup.
     pub(super) notes: Vec<String>,
 }
 
@@ -47,7 +47,7 @@ impl FlagValues {
             let Some(written) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
                 return Err(match word {
                     "gateway" | "grpc-proxy" => {
-                        format!("kvd has no {word}: run that of etcd in front of kvd")
+                        format!("kvd has no {word}: run etcd's {word} in front of kvd")
                     }
                     _ => {
                         format!("{word:?} is not a flag (expected --NAME; a boolean takes its value after =)")
@@ -97,8 +97,10 @@ impl FlagValues {
         }
         if !unknown.is_empty() {
             // The values stay out of the log, because start scripts keep passwords in such variables.
-            self.notes
-                .push(format!("ignoring variables that are no settings of etcd: {}", unknown.join(", ")));
+            self.notes.push(format!(
+                "ignoring environment variables that are not etcd settings: {}",
+                unknown.join(", ")
+            ));
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Translates the settings of etcd into those of `kvd run`. No other module knows etcd's flags.
+//! Translates etcd's configuration into `kvd run` settings. No other module knows etcd's flags.
 //!
 //! `table` lists all flags. `given` and `yaml` read their values, and `translation` converts them.
 
@@ -31,7 +31,8 @@ pub(super) use translation::Translation;
 /// The version of etcd that `--version` reports. It equals the version in the API.
 const VERSION: &str = "3.6.0";
 
-/// The image of `kvd` sets the variables of these settings, and `kvctl` reads those that start with `tls-`.
+/// Settings whose `KV_…` variables cause no warning, because the container image sets them. The `tls-` variables are
+/// exempt too, because `kvctl` reads them.
 const SHARED_VARIABLES: [&str; 4] = ["alone-without-join", "client", "dir", "peer"];
 
 /// If a command line has etcd's flags, returns the subcommand that it stands for, and these flags.
@@ -57,7 +58,7 @@ pub(super) fn command() -> clap::Command {
 pub(super) fn hint(option: &str) -> Option<String> {
     let name = option.strip_prefix("--")?;
     let own = match name {
-        "cacert" => return Some("the CA of a node is --tls-ca".to_owned()),
+        "cacert" => return Some("set a node's CA with --tls-ca".to_owned()),
         "data-dir" => Some("dir"),
         "initial-cluster" => Some("join"),
         "listen-client-urls" => Some("client"),
@@ -70,7 +71,7 @@ pub(super) fn hint(option: &str) -> Option<String> {
         },
     };
     let own = own.map_or_else(String::new, |own| format!("; kvd run has --{own}"));
-    Some(format!("{option} is a flag of etcd, which kvd etcd reads{own}"))
+    Some(format!("{option} is an etcd flag, which kvd etcd reads{own}"))
 }
 
 /// Reads all sources of settings. As in `clap`, the help and the version are errors.
@@ -121,7 +122,7 @@ pub(super) fn rollback_settings(
     })
 }
 
-/// Adds the variables to the flags, or replaces both by the settings file.
+/// Adds the variables to the flags, or replaces both by the config file.
 fn complete(mut given: FlagValues, variables: &[(OsString, OsString)]) -> Result<FlagValues, String> {
     let variable = variables.iter().find(|(name, value)| name == "ETCD_CONFIG_FILE" && !value.is_empty());
     let Some(path) = given.text("config-file").map(Path::new).or(variable.map(|(_, path)| Path::new(path)))

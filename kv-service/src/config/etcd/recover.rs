@@ -1,11 +1,11 @@
-//! Recognises a command line of `kvd recover` that has the flags or the variables of etcd.
+//! Detects when `kvd recover` is given etcd flags or environment variables, and separates them from its own flags.
 
 use std::ffi::OsString;
 
 use super::table;
 use crate::config::settings::usual_directory;
 
-/// The flags of `kvd recover` that can stand between those of etcd, and whether they take a value.
+/// The flags of `kvd recover` that can be mixed with etcd flags, and whether they take a value.
 const OWN: [(&str, bool); 3] = [("yes", false), ("others-are-lost", false), ("bump-revision", true)];
 
 /// The flags of `kvd recover` that etcd's table has too.

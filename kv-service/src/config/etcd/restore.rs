@@ -10,7 +10,7 @@ use super::given::FlagValues;
 use super::table;
 use crate::config::{MomentArgs, Settings};
 
-/// Further options of [`SnapshotCommand::Verify`](crate::config::SnapshotCommand::Verify).
+/// Additional options of [`SnapshotCommand::Verify`](crate::config::SnapshotCommand::Verify).
 #[derive(Clone, Debug, Default, Args)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
@@ -21,7 +21,7 @@ pub struct VerifyArgs {
     pub skip_hash_check: bool,
 }
 
-/// Further options of [`SnapshotCommand::Restore`](crate::config::SnapshotCommand::Restore).
+/// Additional options of [`SnapshotCommand::Restore`](crate::config::SnapshotCommand::Restore).
 #[derive(Clone, Debug, Default, Args)]
 #[command(about = None, long_about = None, next_help_heading = "Restore options")]
 #[non_exhaustive]
@@ -67,13 +67,13 @@ pub struct RestoreArgs {
     /// Ignored: the store is in memory
     #[arg(long, value_name = "BYTES")]
     initial_memory_map_size: Option<u64>,
-    /// The moment of a continuous backup.
+    /// The restore point of a continuous backup.
     #[command(flatten)]
     pub moment: MomentArgs,
     /// The names and the peer addresses of the new cluster. Empty without the flags of `etcdutl`.
     #[arg(skip)]
     pub members: Vec<(String, String)>,
-    /// Whether the data belongs below the directory `member`, as in a new directory of `kvd etcd`.
+    /// Whether the data belongs below the `member` directory, as in a new directory of `kvd etcd`.
     #[arg(skip)]
     pub nests: bool,
 }

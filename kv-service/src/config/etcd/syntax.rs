@@ -1,4 +1,4 @@
-//! The types of etcd's flags, and the syntax of their values, which is that of Go.
+//! Parses etcd flag values, which use Go's syntax for booleans, integers and durations.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Returns the one spelling of a value that the translation reads, or what was expected instead.
+    /// Returns the canonical spelling of a value, or a description of what was expected.
     pub(super) fn normalise(self, text: &str) -> Result<String, String> {
         let number = || integer(text).filter(|number| *number >= 0 || self == Self::Signed);
         match self {

@@ -269,7 +269,7 @@ const TABLE: &[Group] = &[
             ("experimental-stop-grpc-service-on-defrag", Switch),
             ("experimental-txn-mode-write-with-shared-buffer", Switch),
         ],
-        Ignored("it tunes etcd's database, and the store of kvd is in memory"),
+        Ignored("it tunes etcd's database, and kvd's store is in memory"),
     ),
     (&[("unsafe-no-fsync", Switch)], Ignored("kvd always makes writes durable")),
     (
@@ -290,15 +290,12 @@ const TABLE: &[Group] = &[
         ],
         Ignored("leases always keep their remaining time when the leader changes"),
     ),
-    (&[("feature-gates", Text)], Ignored("the gates of etcd select mechanisms that kvd does not share")),
+    (&[("feature-gates", Text)], Ignored("etcd's feature gates do not apply to kvd")),
     (
         &[("pre-vote", Switch), ("initial-election-tick-advance", Switch)],
         Ignored("kvd has its own election timer, and always uses pre-votes"),
     ),
-    (
-        &[("strict-reconfig-check", Switch)],
-        Ignored("kvd applies its own checks to each change of the members"),
-    ),
+    (&[("strict-reconfig-check", Switch)], Ignored("kvd applies its own checks to each membership change")),
     (
         &[("downgrade-check-time", Time), ("experimental-downgrade-check-time", Time)],
         Ignored("kvd has no downgrades"),
@@ -314,7 +311,7 @@ const TABLE: &[Group] = &[
             ("socket-reuse-address", Switch),
             ("socket-reuse-port", Switch),
         ],
-        Ignored("kvd chooses the timeouts and the options of its sockets"),
+        Ignored("kvd chooses its own timeouts and socket options"),
     ),
     (
         &[("client-cert-file", Text), ("client-key-file", Text)],
@@ -328,9 +325,7 @@ const TABLE: &[Group] = &[
     ),
     (
         &[("enable-log-rotation", Switch), ("log-rotation-config-json", Text)],
-        IgnoredIfOn(
-            "kvd rotates no file, so with this rotation it logs to standard error instead of the file",
-        ),
+        IgnoredIfOn("kvd does not rotate log files, so it logs to standard error instead of the file"),
     ),
     (&[("logger", Text), ("log-package-levels", Text)], Ignored("kvd has one logger")),
     (
@@ -342,10 +337,7 @@ const TABLE: &[Group] = &[
         ],
         Converted("sets `--slow-request` to the shortest of these durations"),
     ),
-    (
-        &[("metrics", Text)],
-        Ignored("kvd always serves all its metrics, which include the durations of requests"),
-    ),
+    (&[("metrics", Text)], Ignored("kvd always serves all its metrics, including request durations")),
     (
         &[
             ("enable-pprof", Switch),

@@ -36,7 +36,7 @@ const FEATURE_GATES: [&str; 11] = [
     "TxnModeWriteWithSharedBuffer",
 ];
 
-/// Settings of `kvd run`, and the results of the translation that would hide or contradict them.
+/// Pairs of a `kvd run` flag and the translated setting that it overrides.
 const REPLACES: [(&str, &str); 4] = [
     ("client", "listen-client"),
     ("peer", "listen-peer"),
@@ -47,7 +47,7 @@ const REPLACES: [(&str, &str); 4] = [
 /// The settings of `kvd run` that result from those of etcd.
 #[derive(Debug, Default)]
 pub(in crate::config) struct Translation {
-    /// The word for the command line, and its origin, by the name of our setting.
+    /// The command-line argument and its origin, keyed by kvd setting name.
     settings: BTreeMap<String, (String, String)>,
     /// One line for each setting that has no effect, or another effect than in etcd.
     pub(in crate::config) notes: Vec<String>,
@@ -71,7 +71,7 @@ impl Translation {
         if let Some(dir) = given.text("wal-dir") {
             own.set("etcd-wal-dir", dir, given.origin("wal-dir"));
             own.notes.push(format!(
-                "{} matters only for a takeover: kvd has its log in the data directory",
+                "{} matters only for a takeover: kvd keeps its log in the data directory",
                 given.origin("wal-dir")
             ));
         }
@@ -249,13 +249,15 @@ impl Translation {
             if !others.is_empty() {
                 self.enable("join-existing", given.origin("initial-cluster-state"));
             } else if !is_initialised {
-                return Err(given.invalid(MEMBERS, "also the members of the existing cluster"));
+                return Err(
+                    given.invalid(MEMBERS, "a list that includes the members of the existing cluster")
+                );
             }
         }
         Ok(())
     }
 
-    /// Checks a flag that demands certificates from the callers of a port.
+    /// Validates a flag that requires client certificates on a port.
     fn check_callers(
         &mut self,
         given: &FlagValues,
@@ -267,9 +269,7 @@ impl Translation {
         }
         let origin = given.origin(flag);
         if urls.iter().any(Url::is_encrypted) && given.text(authority).is_none() {
-            return Err(
-                given.invalid(authority, format!("the authority of the callers, because of {origin}"))
-            );
+            return Err(given.invalid(authority, format!("a CA certificate, required by {origin}")));
         }
         let open = urls.iter().filter(|url| !url.is_encrypted());
         self.notes
@@ -346,7 +346,7 @@ impl Translation {
             }
             Some("jwt") if option("priv-key").is_some() => {
                 self.notes.push(format!(
-                    "{}: kvd accepts only its own tokens, which are no JWTs",
+                    "{}: kvd accepts only its own tokens, which are not JWTs",
                     given.origin(TOKEN)
                 ));
                 self.enable("token-ttl-from-login", given.origin(TOKEN));

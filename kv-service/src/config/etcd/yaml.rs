@@ -1,4 +1,4 @@
-//! Reads etcd's settings file. Its keys are the names of the flags, except in a few sections.
+//! Reads etcd's config file. Its keys are the names of the flags, except in a few sections.
 
 mod tree;
 

@@ -1,9 +1,9 @@
-//! Writes the lines of the log to standard error or to its other outputs, on a thread of its own.
+//! A bounded queue of log lines, which a dedicated thread writes to standard error or the configured outputs.
 //!
-//! Invariant (the log stops nothing): while a node runs, no other thread waits for standard error, and no error of it
-//! ends a thread. If the output blocks or fails, the queue drops its oldest lines, and counts them.
+//! Invariant (the log stops nothing): while a node runs, logging never blocks or panics. If the output blocks or fails,
+//! the queue drops its oldest lines, and counts them.
 //!
-//! While no node runs, the process can end after any line. So each line is then awaited, unless the output is stuck.
+//! When no node is running, the process may exit at any time, so each line is flushed unless the output is stuck.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Write};
@@ -110,7 +110,7 @@ pub(crate) fn dropped_lines() -> u64 {
     state().dropped
 }
 
-/// While this value exists, no thread waits for its lines. Dropping it writes them.
+/// Logging is non-blocking while this guard exists. Dropping it flushes the queue.
 pub(crate) struct RunningNode(());
 
 impl RunningNode {
@@ -148,7 +148,7 @@ fn write_lines() {
         if is_written && dropped > reported {
             tracing::warn!(
                 lines = dropped - reported,
-                "the log has dropped lines, because its output was blocked or full"
+                "dropped lines from the log because its output was blocked or full"
             );
             reported = dropped;
         }

@@ -1,5 +1,5 @@
-//! Runs a cluster with a continuous backup for several periods of its retention, while the target and the clocks fail.
-//! [`restores`] judges what the target gives back.
+//! Simulates a continuous backup over several retention periods, with target and clock faults. [`restores`] checks the
+//! restored data.
 
 mod restores;
 

@@ -1,4 +1,4 @@
-//! Begins and ends the faults of a scenario.
+//! Injects and heals the faults of a simulation scenario.
 
 use std::time::Duration;
 

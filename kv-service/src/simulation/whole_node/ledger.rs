@@ -1,7 +1,7 @@
-//! Records what the cluster has committed, and the first violation of a guarantee.
+//! The simulation's oracle: records what the cluster has committed, and the first violation of a guarantee.
 //!
 //! The ledger applies each entry to a store of its own as soon as any node has applied the entry. It keeps the keys
-//! of every revision. So a client can check each answer when the answer arrives.
+//! of every revision. So a client can check each response as it arrives.
 
 mod leases;
 mod transactions;

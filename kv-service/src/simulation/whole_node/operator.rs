@@ -1,5 +1,5 @@
-//! A random operator, who changes a cluster between the other faults. [`steps`] has the changes, and
-//! [`mistakes`] has what must change nothing. A correct operator follows the [`routine`] instead, and expects [`silence`].
+//! A simulated operator who makes random cluster changes ([`steps`]) between faults, and [`mistakes`] that must do no
+//! harm. Other scenarios follow the documented [`routine`], and check for false alarms ([`silence`]).
 //!
 //! Recoveries and restores create new clusters, so the ledger does not follow the log here. The checks are:
 //!
@@ -8,7 +8,7 @@
 //! * `MajorityRuns`: a working majority stops only after the recovery of a voter that could not reach it, or with the
 //!   override.
 //! * `OneProcess`: a copy of a member never takes its place.
-//! * `OneCluster`: a node with the evidence of a recovery or a wipe serves no second history.
+//! * `OneCluster`: a node with the evidence of a recovery or a wipe never causes split brain.
 //! * `Progress`: after the faults, each running member completes a put, and the others read it.
 //! * `Readiness`: a node that stays ready completes a put. It stays ready while entries commit late, and is not ready
 //!   while they do not commit.

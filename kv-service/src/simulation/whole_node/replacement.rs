@@ -1,4 +1,4 @@
-//! The node that an operator wipes and adds again in etcd's order, and a rival that claims the same ids.
+//! Simulates replacing a member by etcd's procedure, while a second node claims the same IDs.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The target of the continuous backup and the wall clocks, with their faults.
+//! A simulated backup target and simulated wall clocks, with fault injection.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read};

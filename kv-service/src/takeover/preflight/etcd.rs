@@ -19,8 +19,8 @@ use super::Objection;
 use crate::config::listen::Port;
 use crate::config::url::Url;
 
-pub(super) const ADVICE: &str = "The preflight needs the access of etcdctl snapshot save: set ETCDCTL_CACERT, ETCDCTL_CERT \
-    and ETCDCTL_KEY, and with authentication ETCDCTL_USER and ETCDCTL_PASSWORD";
+pub(super) const ADVICE: &str = "The preflight needs the same credentials as etcdctl snapshot save: set ETCDCTL_CACERT, \
+    ETCDCTL_CERT and ETCDCTL_KEY, and with authentication ETCDCTL_USER and ETCDCTL_PASSWORD";
 
 /// The time for a connection, a response, or the next part of a snapshot.
 const TIMEOUT: Duration = Duration::from_secs(20);

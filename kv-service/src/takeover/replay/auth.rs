@@ -1,4 +1,4 @@
-//! Recognises the changes of users and roles that have no effect.
+//! Recognises the user and role changes in etcd's WAL that have no effect, so that a takeover can skip them.
 //!
 //! etcd 3.4 advances its database's log position neither for `auth enable` nor for a refused change. On an idle cluster,
 //! such entries therefore stay unapplied even after a clean shutdown.

@@ -1,4 +1,4 @@
-//! A target in the file system. Only the owner can read its files.
+//! A backup target in a local or mounted directory. Only the owner can read its files.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -14,25 +14,25 @@ use super::{Contents, Target};
 use crate::config::time::Time;
 use crate::node::data_dir::SNAPSHOTS;
 
-/// The file in the data directory that has the path of the target that the node has found or created last.
+/// The file in the data directory that records the last target used.
 const USED: &str = "backup-folder";
 
-/// The end of the name of an unfinished file.
+/// The suffix of a file that is still being written.
 const UNFINISHED: &str = ".kvd-unfinished";
 
-/// The end of the names of the unfinished files of this process.
+/// The suffix of this process's unfinished files.
 static OWN: LazyLock<String> = LazyLock::new(|| format!(".{:08x}{UNFINISHED}", rand::random::<u32>()));
 
 /// An unfinished file that has changed within this time can belong to the previous leader, which still writes it.
 const ABANDONED_MS: u64 = 60_000;
 
-/// A file is synced after this many bytes, so that the syncs of a log on the same disk never wait for more.
+/// Fsync after this many bytes, so that a WAL on the same disk never waits behind a larger flush.
 const MAX_UNSYNCED_BYTES: usize = 8 << 20;
 
 /// On the disk of the data directory, the target leaves this much for the log, or a quarter of a smaller disk.
 const LOG_RESERVE_BYTES: u64 = 1 << 30;
 
-/// The directories of clusters, and those in them.
+/// The depth of the tree: cluster directories, then leader directories.
 const LEVELS: usize = 2;
 
 pub(super) struct Directory {
@@ -109,7 +109,7 @@ impl Directory {
         if free < reserve + bytes {
             let (free, reserve) = (free >> 20, reserve >> 20);
             let text = format!(
-                "its disk has {free} MiB free, and the data directory on that disk needs {reserve} MiB"
+                "the target's disk has {free} MiB free, and the data directory on that disk needs {reserve} MiB"
             );
             return Err(io::Error::new(ErrorKind::StorageFull, text));
         }
@@ -197,7 +197,7 @@ impl Target for Directory {
         for key in keys.filter(|key| key.ends_with(UNFINISHED) && !key.ends_with(&*OWN)) {
             let Some(metadata) = if_present(fs::metadata(self.root.join(key)))? else { continue };
             let changed_ms = Time::of(metadata.modified()?).0;
-            // A full disk gives no time, and needs the space at once.
+            // On a full disk the clock cannot be read, and the space is needed immediately.
             if self.now_ms()?.is_none_or(|now_ms| now_ms.abs_diff(changed_ms) > ABANDONED_MS) {
                 self.remove(&[key])?;
             }

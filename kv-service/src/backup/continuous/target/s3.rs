@@ -1,4 +1,4 @@
-//! A target in a bucket of S3. The variables `AWS_…` select the endpoint, the region and the credentials.
+//! A backup target in an S3 bucket. The `AWS_…` environment variables select the endpoint, region and credentials.
 
 mod http;
 mod proxy;
@@ -28,19 +28,17 @@ use variables::Variables;
 /// A longer object is sent in parts of this size.
 const PART_BYTES: usize = 8 << 20;
 
-/// The time for a request with its repetitions, or for the next part of an answer.
+/// The timeout for a request including its retries, or for the next chunk of a response.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The time for which a restore repeats a request.
 const RESTORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The number of objects that are removed at once.
 const PARALLEL_REMOVALS: usize = 16;
 
-/// A download ends after this many breaks without progress.
+/// A download fails after this many attempts to resume without progress.
 const MAX_RESUMES: u32 = 3;
 
-/// Parts of the codes with which servers refuse an object for lack of space.
+/// Substrings of the error codes that mean "out of space".
 const STORAGE_FULL_CODES: [&str; 3] = ["QuotaExceeded", "StorageFull", "Insufficient Storage"];
 
 pub(super) struct Bucket {
@@ -198,7 +196,7 @@ impl Target for Bucket {
         match self.upload(&self.store, &path, bytes, contents) {
             Err(error) if asks_for_checksum(&error) => {
                 self.needs_checksums.store(true, Ordering::Relaxed);
-                // A full backup gives its contents only once. The node then repeats the whole step.
+                // A full backup is streamed and cannot be resent here, so the node retries the whole step.
                 let again = self.upload(&self.checksumming, &path, bytes, contents);
                 again.map_err(|again| if again.kind() == ErrorKind::UnexpectedEof { error } else { again })
             }
@@ -229,7 +227,7 @@ impl Target for Bucket {
     }
 }
 
-/// Continues after a break. `object_store` does that only in the first seconds of a download.
+/// A download that resumes after an interruption, which `object_store` does only in the first few seconds.
 struct Download<'a> {
     bucket: &'a Bucket,
     path: Path,
@@ -244,8 +242,7 @@ impl Read for Download<'_> {
         let mut breaks = 0;
         while self.chunk.is_empty() && self.received < self.length {
             let next = self.bucket.next(&mut self.chunks);
-            match next.and_then(|chunk| chunk.ok_or_else(|| io::Error::other("the download has ended early")))
-            {
+            match next.and_then(|chunk| chunk.ok_or_else(|| io::Error::other("the download ended early"))) {
                 Ok(chunk) => {
                     self.received += chunk.len() as u64;
                     self.chunk = chunk;

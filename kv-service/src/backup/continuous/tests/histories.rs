@@ -10,7 +10,7 @@ fn a_leader_that_lacks_the_end_of_the_history_starts_a_new_one() {
     // The journal drops entries while the target is away.
     let large = vec![7; 1 << 20];
     (0..10).for_each(|_| _ = node.put(7, &large));
-    assert!(node.try_ship(&place, false).unwrap_err().to_string().contains("slower"));
+    assert!(node.try_ship(&place, false).unwrap_err().to_string().contains("cannot keep up"));
     node.position = None;
     node.put(7, b"small");
     node.ship(&place);
@@ -60,7 +60,7 @@ fn the_two_sides_of_a_rollback_are_choices() {
         new.put(9, b"again");
         new.ship(&place);
         assert_eq!(choices(&place), [b"again", b"value"]);
-        assert!(place.newest().unwrap_err().to_string().contains("several histories"));
+        assert!(place.newest().unwrap_err().to_string().contains("several backup chains"));
         // Only one side has these revisions.
         assert!(place.revision(20).unwrap().warnings[0].contains("also has"));
     }

@@ -1,4 +1,4 @@
-//! Reads the users and roles in a snapshot of etcd.
+//! Reads the users and roles in an etcd snapshot.
 
 use kv_client::command::Permission;
 use kv_client::etcd::authpb::{self, permission::Type};

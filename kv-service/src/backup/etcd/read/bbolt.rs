@@ -1,4 +1,4 @@
-//! Reads a [database of bbolt](crate::backup::etcd::bbolt).
+//! Reads a [bbolt database](crate::backup::etcd::bbolt).
 //!
 //! Invariant (bounded walk): a walk reads and returns at most as many bytes as the file has, whatever the file
 //! contains. It keeps only the pages from the root to one leaf in memory.
@@ -84,11 +84,11 @@ impl<'a> Database<'a> {
     /// Opens the newest complete transaction of a file with `length` bytes.
     pub(super) fn open(file: &'a File, length: u64) -> Result<Self, ReadError> {
         let meta = Meta::newest(file)
-            .ok_or_else(|| ReadError::Damaged("both meta pages are cut or invalid".to_owned()))?;
+            .ok_or_else(|| ReadError::Damaged("both meta pages are truncated or invalid".to_owned()))?;
         let expected = meta.pages.saturating_mul(meta.page_bytes);
         if length < expected {
             return Err(ReadError::Damaged(format!(
-                "the file is cut after {length} bytes (expected at least {expected})"
+                "the file is truncated after {length} bytes (expected at least {expected})"
             )));
         }
         Ok(Self { file, meta })
@@ -129,7 +129,7 @@ impl<'a> Database<'a> {
         let found = self.find(bucket)?;
         let Some((head, inline)) = found.split_at_checked(BUCKET_BYTES) else {
             return Err(ReadError::Damaged(format!(
-                "it has no bucket \"{bucket}\" (expected a snapshot of etcd 3)"
+                "the database has no bucket \"{bucket}\" (expected an etcd 3 snapshot)"
             )));
         };
         let place = format!("bucket \"{bucket}\"");
@@ -189,7 +189,7 @@ impl Walk<'_> {
             .get(..HEADER_BYTES)
             .map(|head| HEADER_BYTES + number::<2>(head, 10) as usize * ELEMENT_BYTES);
         let end = end.filter(|end| *end <= page.len());
-        let end = end.ok_or_else(|| self.damaged(id, "it is too short for its elements"))?;
+        let end = end.ok_or_else(|| self.damaged(id, "the page is too short for its elements"))?;
         let mut elements = (HEADER_BYTES..end).step_by(ELEMENT_BYTES);
         match number::<2>(page, 8) as u16 {
             BRANCH => {
@@ -197,7 +197,7 @@ impl Walk<'_> {
                 elements.try_for_each(|at| self.page(number::<8>(page, at + 8), level + 1, &mut buffer))
             }
             LEAF => elements.try_fold(end as u64, |used, at| self.leaf_element(id, page, at, used)).map(drop),
-            kind => Err(self.damaged(id, &format!("its kind is {kind} (expected a branch or a leaf)"))),
+            kind => Err(self.damaged(id, &format!("invalid page type {kind} (expected a branch or a leaf)"))),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Fuzzes the import of a database of bbolt. Each part of the input is a page without its last zeros.
+//! Fuzzes the import of a bbolt database. Each part of the input is a page without its trailing zeros.
 //!
 //! The file gets correct checksums and a correct hash. A store that results must survive a snapshot and a backup.
 
@@ -63,7 +63,7 @@ fn saved(store: &Store) -> Vec<u8> {
     let mut bytes = Vec::new();
     crate::backup::etcd::contents(store, None)
         .and_then(|all| format::write(&all, &mut bytes))
-        .expect("memory takes all bytes");
+        .expect("writing to memory cannot fail");
     bytes
 }
 
@@ -79,7 +79,7 @@ fn seeds() -> Vec<Vec<u8>> {
         store.apply(&[block(1, &log)], &mut Vec::new()).expect("the samples are valid");
         let mut file = saved(&store);
         seeds.push(input(&file));
-        // With a later transaction, the file counts as a snapshot of etcd.
+        // With a later transaction, the file counts as an etcd snapshot.
         file[64] = 2;
         seeds.push(input(&file));
     }

@@ -64,7 +64,7 @@ fn a_cut_or_changed_file_is_refused() {
         (0..bytes.len()).step_by(512).flat_map(|at| [at, at + 31, at + 32]).filter(|at| *at < bytes.len())
     {
         let reason = load(&bytes[..at], true).unwrap_err();
-        assert!(reason.contains("cut"), "{at}: {reason}");
+        assert!(reason.contains("truncated"), "{at}: {reason}");
         let mut changed = bytes.clone();
         changed[at] ^= 1;
         assert!(load(&changed, true).unwrap_err().contains("SHA-256"), "{at}");

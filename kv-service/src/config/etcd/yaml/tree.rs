@@ -48,7 +48,7 @@ impl Value {
 /// Returns the first document.
 pub(super) fn parse(text: &str) -> Result<Value, String> {
     if text.contains("%TAG") {
-        return Err("the file has a directive %TAG (expected only keys and values): remove it".to_owned());
+        return Err("the file has a %TAG directive (expected only keys and values): remove it".to_owned());
     }
     // The parser needs the end of the last line.
     let text = without_odd_tags(text) + "\n";
@@ -125,7 +125,7 @@ impl Builder<'_> {
         let value = self
             .anchors
             .get(anchor)
-            .ok_or_else(|| format!("line {line}: no anchor {anchor} precedes its alias"))?;
+            .ok_or_else(|| format!("line {line}: alias refers to undefined anchor {anchor}"))?;
         let (bytes, levels) = value.size();
         self.check_levels(depth + levels)?;
         self.copied_bytes += bytes;

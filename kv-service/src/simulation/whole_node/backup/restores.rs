@@ -1,14 +1,14 @@
-//! Restores random moments with the code of `kvd snapshot restore`, and compares them with what the clients have seen.
+//! Runs random point-in-time restores, and compares the results with what the simulated clients saw.
 //!
 //! | rule | promise |
 //! |---|---|
 //! | `RestoredKeys` | A restore has exactly the keys of one revision of the cluster, which is the requested one. |
-//! | `RestoredTime` | A time has each write that was committed before it, and none that a client has sent after it. |
-//! | `SameMoment` | A time never gives another revision than before. |
+//! | `RestoredTime` | A restore to a time has every write committed before it, and none sent after it. |
+//! | `SameMoment` | Restoring to the same time always gives the same revision. |
 //! | `Restorable` | Each revision that the list shows can be restored. With correct clocks, so can each time. |
-//! | `Retention` | A moment stays restorable for the time of the retention. |
+//! | `Retention` | A restore point stays available for the retention period. |
 //! | `OneHistory` | A restore never takes the data of a second cluster that has run beside the first one. |
-//! | `NoFalseAlarm` | Without a second cluster, no leader reports a diverged history. |
+//! | `NoFalseAlarm` | Without a second cluster, no leader reports a diverged backup chain. |
 
 use std::path::Path;
 use std::sync::Arc;
@@ -133,7 +133,7 @@ impl Restores {
                     "{}: {error}\n{list}",
                     Time(time_ms)
                 );
-                if error.contains("no certain times") {
+                if error.contains("no reliable timestamps") {
                     ledger.count("refused times of wrong clocks");
                 } else if error.contains("name one of") {
                     ledger.count("refused choices");

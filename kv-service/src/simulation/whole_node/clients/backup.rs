@@ -1,4 +1,4 @@
-//! The clients of a cluster with a continuous backup.
+//! Simulated clients for the continuous backup scenarios.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The clients of leases and locks.
+//! Simulated clients that use leases and locks.
 
 use std::collections::VecDeque;
 use std::time::Duration;

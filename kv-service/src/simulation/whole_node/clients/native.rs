@@ -1,4 +1,4 @@
-//! The client of the native protocol. It repeats its writes within a session, and resumes its watch by itself.
+//! A simulated native-protocol client, which retries writes within a session and resumes its watch.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The client of watches. It creates and cancels random watches, and checks each response.
+//! A simulated client that creates and cancels random watches, and checks each response.
 
 use std::time::Duration;
 

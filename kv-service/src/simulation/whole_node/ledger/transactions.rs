@@ -1,7 +1,7 @@
 //! Checks strict serializability.
 //!
-//! The revision of an answer is its place in the serial order. That place must come after all revisions that were
-//! committed before the call began. A small model of etcd must give the same answer and the same keys at that place.
+//! A response's revision is its position in the serial order, which must follow every revision committed before the
+//! request began. A small model of etcd must produce the same response and keys at that position.
 
 use bytes::Bytes;
 use kv_client::etcd::etcdserverpb::compare::TargetUnion;

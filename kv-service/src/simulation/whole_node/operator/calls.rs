@@ -1,4 +1,4 @@
-//! The calls of the operator's tools. Each one advances the simulation until it has ended.
+//! The simulated operator's admin requests. Each advances the simulation until it completes.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The mistakes, drills and accidents that the guards of the nodes must notice. Each one starts without faults, and
-//! ends with a cluster whose members all run and vote.
+//! Operator mistakes, drills and accidents that the nodes' safety checks must catch. Each starts without faults, and
+//! ends with all members running as voters.
 
 use std::time::Duration;
 

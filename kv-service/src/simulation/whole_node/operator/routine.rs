@@ -1,5 +1,5 @@
-//! The steps of an operator who follows the manual. Each one ends with a cluster whose members all run and vote, and
-//! which must then be [silent](super::silence).
+//! Routine operations, performed as the manual describes. After each, all members must be running voters, and must
+//! [raise no alarm](super::silence).
 
 use std::time::Duration;
 

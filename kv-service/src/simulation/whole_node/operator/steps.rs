@@ -1,4 +1,4 @@
-//! The changes of the operator. Each one starts and ends with a cluster whose members all run and vote.
+//! The cluster changes that the simulated operator makes. Each starts and ends with all members running as voters.
 
 use std::time::Duration;
 

@@ -30,7 +30,7 @@ use super::variables::Variables;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time until the head of an answer, in addition to the time for the body of the request.
+/// The timeout for the response headers, on top of the time allowed for the upload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A slower upload counts as failed.
@@ -45,10 +45,10 @@ pub(super) struct Http(Arc<State>);
 
 #[derive(Debug)]
 struct State {
-    /// The authorities in `AWS_CA_BUNDLE`, and then those of the system or in `SSL_CERT_FILE`.
+    /// The CAs in `AWS_CA_BUNDLE`, then the system's or those in `SSL_CERT_FILE`.
     authorities: Vec<Arc<Tls>>,
     proxies: Matcher,
-    /// The header `Date` of the last answer.
+    /// The header `Date` of the last response.
     date: Mutex<Option<SystemTime>>,
     has_connected: AtomicBool,
 }
@@ -76,12 +76,13 @@ impl Http {
         })))
     }
 
-    /// Returns the time in the last answer, once.
+    /// Returns the time in the last response, once.
     pub(super) fn take_date(&self) -> Option<SystemTime> {
         self.0.date.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Tries the proxy first. The variable is often set for other programs, and the bucket is in the local network.
+    /// Tries the proxy, then a direct connection: `HTTPS_PROXY` is often meant for other programs, while the bucket is
+    /// local.
     async fn open(&self, url: &Uri, address: &str) -> io::Result<BoxStream> {
         if url.scheme_str() == Some("http") {
             return timeout(CONNECT_TIMEOUT, TcpConnector.connect(address)).await?;
@@ -106,8 +107,8 @@ impl Http {
 }
 
 /// Replaces the body of an error by its summary.
-async fn refused(answer: Response<Incoming>, secrets: &[String]) -> HttpResponse {
-    let (mut head, body) = answer.into_parts();
+async fn refused(response: Response<Incoming>, secrets: &[String]) -> HttpResponse {
+    let (mut head, body) = response.into_parts();
     let body = timeout(RESPONSE_TIMEOUT, Limited::new(body, MAX_ERROR_BYTES).collect()).await;
     let body = body.ok().and_then(Result::ok).map(Collected::to_bytes).unwrap_or_default();
     let mut summary = refusal::summary(&body, secrets);
@@ -158,15 +159,15 @@ impl HttpService for Http {
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(interrupted)?;
         tokio::spawn(connection);
         let patience = RESPONSE_TIMEOUT + Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
-        let answer = timeout(patience, sender.send_request(request)).await;
-        let answer =
-            answer.map_err(|error| HttpError::new(HttpErrorKind::Timeout, error))?.map_err(interrupted)?;
+        let response = timeout(patience, sender.send_request(request)).await;
+        let response =
+            response.map_err(|error| HttpError::new(HttpErrorKind::Timeout, error))?.map_err(interrupted)?;
         let date =
-            answer.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+            response.headers().get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
         *self.0.date.lock().unwrap_or_else(PoisonError::into_inner) = date;
-        if !answer.status().is_success() {
-            return Ok(refused(answer, &secrets).await);
+        if !response.status().is_success() {
+            return Ok(refused(response, &secrets).await);
         }
-        Ok(answer.map(|body| HttpResponseBody::new(body.map_err(interrupted))))
+        Ok(response.map(|body| HttpResponseBody::new(body.map_err(interrupted))))
     }
 }

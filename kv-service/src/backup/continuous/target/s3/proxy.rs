@@ -20,7 +20,7 @@ impl Connector for Route {
         let own =
             format!("{}:{}", proxy.uri().host().unwrap_or_default(), proxy.uri().port_u16().unwrap_or(80));
         let failed = |error: io::Error| {
-            io::Error::new(error.kind(), format!("the proxy {own} of HTTPS_PROXY: {error}"))
+            io::Error::new(error.kind(), format!("proxy {own} (from HTTPS_PROXY): {error}"))
         };
         tunnel(proxy, &own, address).await.map_err(failed)
     }
@@ -41,7 +41,7 @@ async fn tunnel(proxy: &Intercept, own: &str, address: &str) -> io::Result<BoxSt
     }
     match String::from_utf8_lossy(&head).split_whitespace().nth(1).and_then(|code| code.parse::<u16>().ok()) {
         Some(200..300) => Ok(stream),
-        Some(code) => Err(io::Error::other(format!("it refuses the connection with the status {code}"))),
-        None => Err(io::Error::other("its answer is not HTTP")),
+        Some(code) => Err(io::Error::other(format!("CONNECT was rejected with status {code}"))),
+        None => Err(io::Error::other("invalid HTTP response")),
     }
 }

@@ -1,13 +1,13 @@
-//! Shortens the body of an error from a bucket to its code and its message.
+//! Reduces an S3 error response to its code and message, with credentials redacted.
 //!
-//! Invariant (no secret): S3 repeats the signed request in some errors, with the session token. The log and the status get
-//! these texts, so only the two fields pass, without the values of the request's headers.
+//! Invariant (no secret): some S3 errors echo the signed request, including the session token. Errors appear in logs
+//! and status output, so only those two fields are kept, and secret header values are removed from them.
 
 use hyper::HeaderMap;
 
 const MAX_FIELD_CHARS: usize = 300;
 
-/// Returns the values in a request that grant access, in the forms in which an answer can repeat them.
+/// Returns the credentials in a request, in every form in which a response might echo them.
 pub(super) fn secrets(headers: &HeaderMap, query: Option<&str>) -> Vec<String> {
     let is_secret =
         |name: &str| ["token", "authorization", "customer-key"].iter().any(|part| name.contains(part));

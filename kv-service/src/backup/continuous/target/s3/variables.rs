@@ -1,4 +1,4 @@
-//! Reads the settings of a bucket from the environment. Each variable that has no effect gets a warning.
+//! Reads the S3 configuration from environment variables, and warns about those that are ignored.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -91,7 +91,7 @@ impl Variables {
         if self.is_plain()
             && self.0.get("AWS_ALLOW_HTTP").is_some_and(|value| value.eq_ignore_ascii_case("false"))
         {
-            let text = "AWS_ALLOW_HTTP=false forbids an endpoint with http: use https, or unset the variable";
+            let text = "AWS_ALLOW_HTTP=false forbids an http endpoint: use https, or unset the variable";
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
         let has_identity = [
@@ -105,7 +105,7 @@ impl Variables {
             self.0.get(NO_METADATA).is_some_and(|value| value.eq_ignore_ascii_case("true"));
         if forbids_metadata && !has_identity.iter().any(|name| self.has(name)) {
             let text = format!(
-                "{NO_METADATA} forbids the identity of the machine: set {KEY_ID} and AWS_SECRET_ACCESS_KEY"
+                "{NO_METADATA} disables instance credentials: set {KEY_ID} and AWS_SECRET_ACCESS_KEY"
             );
             return Err(io::Error::new(ErrorKind::InvalidInput, text));
         }
@@ -123,7 +123,7 @@ impl Variables {
         self.0.get(CA_BUNDLE).map(PathBuf::from).filter(|path| path.is_file())
     }
 
-    /// Only requests with TLS use a proxy. So those for the identity of a machine never do.
+    /// Only TLS requests use a proxy, so instance metadata requests never do.
     pub(super) fn proxies(&self) -> Matcher {
         let value = |name| self.in_any_case(name).map_or("", |(_, value)| value.as_str());
         // The matcher knows no ports, and applies `*` only to host names.
@@ -144,15 +144,15 @@ impl Variables {
             self.0.keys().filter(|name| name.starts_with("AWS_") && !HARMLESS.contains(&name.as_str()))
         {
             match name.as_str() {
-                CA_BUNDLE if self.authorities().is_none() => ignore(name, "it names no file"),
+                CA_BUNDLE if self.authorities().is_none() => ignore(name, "no such file"),
                 CA_BUNDLE => {}
                 "AWS_PROFILE" | "AWS_DEFAULT_PROFILE" | "AWS_SHARED_CREDENTIALS_FILE" | "AWS_CONFIG_FILE" => {
                     ignore(
                         name,
-                        "it reads no profiles, so set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION",
+                        "profiles are not supported; set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION",
                     );
                 }
-                _ if setting(name).is_none() => ignore(name, "it has no such setting"),
+                _ if setting(name).is_none() => ignore(name, "unsupported setting"),
                 _ => {}
             }
         }
@@ -163,9 +163,9 @@ impl Variables {
             ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY"].into_iter().filter_map(|name| self.in_any_case(name));
         match self.in_any_case("HTTPS_PROXY") {
             _ if self.is_plain() => {
-                any.for_each(|(name, _)| ignore(name, "it uses a proxy only for an endpoint with https"))
+                any.for_each(|(name, _)| ignore(name, "a proxy is used only for https endpoints"))
             }
-            None => any.for_each(|(name, _)| ignore(name, "it uses only HTTPS_PROXY")),
+            None => any.for_each(|(name, _)| ignore(name, "only HTTPS_PROXY is supported")),
             Some((name, url)) => {
                 let proxy = Matcher::builder()
                     .https(url.as_str())
