@@ -1,4 +1,4 @@
-//! Tests `kvctl ls` and `history`, and who may use their routes.
+//! Tests `kvctl ls` and `kvctl history`, and authorization on the HTTP routes behind them.
 
 pub(crate) mod pasting;
 

@@ -1,4 +1,4 @@
-//! Tests ports with their own certificates and authorities.
+//! Tests ports that each have their own certificate and CA.
 
 mod anchors;
 mod chains;
@@ -20,7 +20,7 @@ use crate::cluster::{Cluster, Node, PATIENCE, eventually};
 use crate::listeners::{put, ready, require_logins, root_token, start, status, words};
 use crate::pki::{Authority, BOTH, Issued, connector, host, openssl};
 
-const SHARED: &str = "clients and nodes have the same authority";
+const SHARED: &str = "clients and nodes have the same CA";
 
 async fn opens_peer_port(connector: &dyn Connector, node: &Node) -> bool {
     let local = Local {
@@ -117,7 +117,7 @@ async fn a_client_needs_an_allowed_host_and_is_revoked_without_a_restart() {
     fs::write(list, "damaged").unwrap();
     eventually("the reload", async || {
         assert_eq!([code(0).await, code(1).await], [0, 200]);
-        cluster.nodes[0].log().contains("the file contains no revocation list").then_some(())
+        cluster.nodes[0].log().contains("the file contains no CRL").then_some(())
     })
     .await;
 }
@@ -217,14 +217,17 @@ async fn self_signed_certificates_and_those_of_version_1_work() {
 #[tokio::test]
 async fn a_restriction_that_cannot_take_effect_stops_the_start() {
     for (flags, expected) in [
-        ("--peer-allowed-cn node", "an authority in --peer-ca"),
-        ("--client-self-signed --client-crl list", "an authority in --client-ca"),
+        ("--peer-allowed-cn node", "a CA in --peer-ca"),
+        ("--client-self-signed --client-crl list", "a CA in --client-ca"),
         ("--client-self-signed --client-cert-users", "add --client-ca"),
         ("--client-ca ca", "add --client-cert"),
         ("--peer-cert certificate", "needs --peer-key"),
         ("--peer-self-signed --peer-ca ca", "needs --peer-cert"),
         ("--client-self-signed --tls-ciphers RC4", "expected one of TLS_"),
-        ("--client-self-signed --tls-min-version TLS1.3 --tls-max-version TLS1.2", "exclude each other"),
+        (
+            "--client-self-signed --tls-min-version TLS1.3 --tls-max-version TLS1.2",
+            "no TLS version satisfies",
+        ),
     ] {
         let mut cluster = Cluster::start_with(1, &words(flags));
         let node = &mut cluster.nodes[0];

@@ -1,4 +1,4 @@
-//! Adds to the kit's cluster what only tests need: the programs under test, and steps that panic on failure.
+//! Extends the test kit's cluster for integration tests: locates the binaries, and adds methods that panic on failure.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Uses the names and command lines of the first release, as an old program does.
+//! Tests that the Rust names and command lines of the first release still work.
 
 use std::path::Path;
 

@@ -1,5 +1,4 @@
-//! Tests the sources of the settings of `kvd`: flags, environment variables, a settings file and
-//! defaults.
+//! Tests where `kvd` gets its settings: flags, environment variables, the config file and defaults.
 
 use std::fs;
 use std::path::Path;

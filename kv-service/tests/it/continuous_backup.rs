@@ -1,4 +1,4 @@
-//! Backs up clusters continuously while their targets fail, and restores moments.
+//! Tests continuous backup with failing backup targets, and point-in-time restores.
 
 mod buckets;
 mod s3_server;
@@ -102,7 +102,8 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
     cluster.leader().await;
     assert!(cluster.nodes[0].terminate().await.success());
     let old = objects(&target, "");
-    snapshot(&program, &["verify", text(&old[1]), "--to-revision", "2"]).fails(2, &["only one moment"]);
+    snapshot(&program, &["verify", text(&old[1]), "--to-revision", "2"])
+        .fails(2, &["needs a continuous backup"]);
     restore(&cluster, text(&target), &["--to-revision", "4"]).1.fails(1, &["revision 3 at"]);
 
     let (mut copy, said) = restore(&cluster, text(&target), &["--to-time", &before]);
@@ -138,7 +139,7 @@ async fn a_wrong_delete_is_undone_by_time_and_the_copy_leaves_the_old_backup_alo
 
     let newest = objects(&target, ".entries").into_iter().rfind(|path| old.contains(path)).unwrap();
     fs::write(&newest, "damaged").unwrap();
-    restore(&cluster, text(old_cluster), &[]).1.fails(8, &[text(&newest), "can be restored is revision"]);
+    restore(&cluster, text(old_cluster), &[]).1.fails(8, &[text(&newest), "restore point is revision"]);
     assert_eq!(snapshot(&program, &["verify", text(&target)]).code, Some(8));
 }
 

@@ -80,7 +80,7 @@ fn no_certificate_or_authority_is_replaced() {
     fs::remove_file(certificates.file("alice.pem")).unwrap();
     certificates.create(&["client", "alice"]).fails(1, &["alice-key.pem already exists", "its two files"]);
     fs::remove_file(certificates.file("ca-key.pem")).unwrap();
-    certificates.create(&["client", "bob"]).fails(1, &["ca-key.pem is missing", "the key of the authority"]);
+    certificates.create(&["client", "bob"]).fails(1, &["ca-key.pem is missing", "This CA key"]);
     assert!(!directory.path().join("bob.pem").exists());
 }
 

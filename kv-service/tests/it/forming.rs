@@ -84,7 +84,7 @@ async fn nodes_with_different_lists_create_no_cluster_and_report_it() {
     first.nodes[1].join_instead(&longer);
     first.nodes[1].start();
     for at in [0, 1] {
-        first.nodes[at].says("has another --join list").await;
+        first.nodes[at].says("has a different --join list").await;
         assert_eq!(first.nodes[at].serves().await.cluster_id, None);
     }
     second.nodes.clear();

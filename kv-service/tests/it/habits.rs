@@ -1,4 +1,4 @@
-//! Tests that the habits of etcd's users work, or get the right hint.
+//! Tests that commands which etcd users type out of habit either work or print a useful hint.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tests that `kvd` and `kvctl` read input as people write it, and that users' text stays text.
+//! Tests that `kvd` and `kvctl` accept input as people type it, and treat user-supplied text only as data.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};

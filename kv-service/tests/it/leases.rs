@@ -103,7 +103,7 @@ async fn timed_a_lock_passes_on_when_its_holder_dies_and_the_old_token_is_refuse
     holder.args(["--endpoints", &endpoints.join(","), "lock", "job", "--ttl", "3s"]).stdout(Stdio::null());
     let mut holder = holder.spawn().unwrap();
     let first = eventually("the holder", async || client.winner("job").await.ok()?).await;
-    cluster.kvctl(&["lock", "--wait", "100ms", "job"]).await.fails(4, &["another program has the lock"]);
+    cluster.kvctl(&["lock", "--wait", "100ms", "job"]).await.fails(4, &["another client holds the lock"]);
     let waiting = tokio::spawn({
         let client = cluster.client();
         async move { client.lock("job", LONG).await }

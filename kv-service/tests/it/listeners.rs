@@ -121,7 +121,7 @@ async fn nodes_form_a_cluster_over_unix_sockets_with_self_signed_certificates() 
     }
     start(&mut cluster, "--peer-self-signed").await;
     cluster.client().put("key", "value").await.unwrap();
-    cluster.nodes[0].says("the peer port has no authority").await;
+    cluster.nodes[0].says("the peer port has no CA").await;
 }
 
 #[tokio::test]

@@ -35,7 +35,7 @@ async fn all_end(mut output: ChildStdout) {
 async fn the_command_ends_when_kvctl_is_killed() {
     let cluster = Cluster::start(1);
     let (mut holder, output) = hold(&cluster, "1h").await;
-    cluster.kvctl(&["lock", "job", "--wait", "1s"]).await.fails(4, &["another program has the lock"]);
+    cluster.kvctl(&["lock", "job", "--wait", "1s"]).await.fails(4, &["another client holds the lock"]);
     let candidates = cluster.kvctl(&["get", "--prefix", "job/", "--count-only"]).await.succeeds();
     assert_eq!(candidates.out, "1\n", "a candidate that gives up removes its key");
     holder.kill().await.unwrap();
@@ -90,7 +90,7 @@ async fn the_command_gets_the_first_signal_and_keeps_the_lock_until_it_exits_or_
         let (mut holder, mut output) = run(&cluster, &["--ttl", "1h"], script).await;
         send(&holder, signal);
         timeout(PATIENCE, output.read_u8()).await.unwrap().expect("the command handles the signal");
-        cluster.kvctl(&["lock", "job", "--wait", "0s"]).await.fails(4, &["another program has the lock"]);
+        cluster.kvctl(&["lock", "job", "--wait", "0s"]).await.fails(4, &["another client holds the lock"]);
         match is_repeated {
             true => send(&holder, signal),
             false => holder.stdin.as_mut().unwrap().write_all(b"\n").await.unwrap(),

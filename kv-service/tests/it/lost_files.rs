@@ -134,7 +134,8 @@ async fn damaged_entries_are_repaired_while_the_cluster_serves() {
     cluster.nodes[damaged].start();
     cluster.settle().await;
     let log = cluster.nodes[damaged].log();
-    assert!(!log[before..].contains("damaged"), "the log is whole after the repair: {}", &log[before..]);
+    assert!(!log[before..].contains("corrupt"), "{}", &log[before..]);
+    assert!(!log[before..].contains("damaged"), "the WAL is whole after the repair: {}", &log[before..]);
 }
 
 /// No node may campaign, because each has lost another entry.
@@ -154,7 +155,7 @@ async fn members_repair_each_other_without_a_leader() {
     }
     cluster.nodes.iter_mut().for_each(Node::start);
     for (node, key) in cluster.nodes.iter_mut().zip(keys) {
-        node.says("found damaged entries").await;
+        node.says("found corrupt log entries").await;
         node.has_applied(str::from_utf8(&key).unwrap(), b"intact").await;
     }
 }
@@ -210,7 +211,7 @@ async fn the_leader_replaces_the_damaged_snapshots_of_a_member() {
         }
         node.start();
         let note = eventually("a note in the status", async || node.status().await?.note).await;
-        assert!(note.contains("snapshot is damaged or missing"), "{note}");
+        assert!(note.contains("snapshot is corrupt or missing"), "{note}");
     }
     let local = ReadOptions { consistency: Consistency::Serializable, ..ReadOptions::default() };
     let read = cluster.nodes[damaged].own_client().with_reads(local).get("key-0").await;

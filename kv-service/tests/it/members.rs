@@ -233,7 +233,9 @@ async fn a_member_that_was_removed_while_it_was_down_reports_it_and_can_return()
     cluster.nodes[away].start();
     let note = eventually("a note", async || cluster.nodes[away].status().await?.note).await;
     assert!(
-        note.contains("no longer a member") && note.contains("reports so") && note.contains("member add"),
+        note.contains("no longer a member")
+            && note.contains("reports its removal")
+            && note.contains("member add"),
         "{note}"
     );
     cluster.nodes[away].says("no longer a member of its cluster").await;

@@ -78,7 +78,7 @@ async fn an_invalid_change_is_refused_with_its_reason() {
     let at_other = ["member", "add", "n2", "--peer", "127.0.0.1:1", "--client", &client];
     cluster.kvctl(&at_other).await.fails(1, &["its peer address is"]);
     let silent = ["member", "add", "n2", "--peer", &peer, "--client", "127.0.0.1:1"];
-    cluster.kvctl(&silent).await.fails(1, &["cannot be asked for its id", "--id"]);
+    cluster.kvctl(&silent).await.fails(1, &["cannot get the ID of the node", "--id"]);
     let other = Cluster::start(1);
     other.leader().await;
     let Node { client, peer, .. } = &other.nodes[0];

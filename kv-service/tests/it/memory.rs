@@ -272,7 +272,7 @@ async fn a_slow_backup_moves_to_the_disk_and_stays_intact() {
         download.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
     assert!(head[0].contains("200"), "{head:?}");
     write(&client, 0..60, 2).await;
-    node.says("its rest waits on the disk").await;
+    node.says("spooling the rest to disk").await;
     eventually("the end of the copy", async || {
         page(&node.client, "/metrics").contains("\nkv_store_copies_bytes 0.0\n").then_some(())
     })

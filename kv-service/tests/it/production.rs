@@ -1,4 +1,5 @@
-//! Checks the README's claims in the production configuration. Chaos checks its guarantees there.
+//! Checks the README's claims with mutual TLS, authentication, continuous backup and a memory limit enabled. The chaos
+//! test checks the consistency guarantees in the same configuration.
 
 use std::process::{Command, Stdio};
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Opens the data of earlier releases, and meets programs and data of other versions.
+//! Tests compatibility with data from earlier releases, and the handling of binaries and data of other versions.
 //!
 //! The archives in `tests/fixtures` were written by the releases in their names, or have the format in their
 //! names. `make.sh` in that directory creates such archives. Their members have the fixed addresses `127.0.61.1` to
@@ -265,7 +265,7 @@ async fn the_data_of_each_release_opens_and_accepts_writes() {
 #[tokio::test]
 async fn a_cluster_of_release_0_1_5_opens_with_its_keys() {
     let mut fixture = Fixture::unpack("ffbb4232-snapshot.tar.gz");
-    fs::write(fixture.path("net"), "127.0.69").unwrap();
+    fs::write(fixture.path("net"), crate::testkit::addresses::own_network()).unwrap();
     fixture.start();
     assert!(Some(fixture.kvctl(1, "export").await) == fixture.text("expected.jsonl"));
     fixture.kvctl(1, "put new value").await;
@@ -291,7 +291,7 @@ async fn a_directory_of_a_newer_program_is_refused_and_stays_unchanged() {
     node.kill();
     touch(&node.dir.join("format-99"));
     let before = directory::contents(&node.dir);
-    let words = ["has format 99", "upgrade this program"];
+    let words = ["has format 99", "upgrade this binary"];
     run(&mut node.command()).fails(1, &words);
     for command in ["recover --yes --dir", "inspect log", "inspect meta", "inspect snapshot"] {
         run(kvd().args(command.split(' ')).arg(&node.dir)).fails(1, &words);

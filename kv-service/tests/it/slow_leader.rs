@@ -1,7 +1,7 @@
-//! A leader whose disk stays slow hands over, unless the other disks are slow too.
+//! Tests that a leader with a persistently slow disk transfers leadership, unless the other disks are slow too.
 //!
-//! `KV_SLOW_DISKS=1` is the long form. It keeps all disks slow for a minute, checks the time of a put, and
-//! also tries syncs of 900 ms.
+//! Set `KV_SLOW_DISKS=1` for a longer run, which keeps all disks slow for a minute, checks put latency, and also tries
+//! 900 ms fsyncs.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Tests the steps of an operator that could create a second cluster: recoveries, lost directories and restores.
+//! Tests operator actions that could cause split brain: recoveries, lost data directories and restores.
 
 use std::collections::BTreeSet;
 use std::fs;

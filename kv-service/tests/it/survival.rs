@@ -155,7 +155,7 @@ async fn a_second_signal_stops_a_node_at_once() {
     node.says("stopping").await;
     node.signal(Signal::INT);
     assert_eq!(node.ended().await.code(), Some(1));
-    node.says("SIGINT while stopping: ended at once").await;
+    node.says("SIGINT while stopping: exiting immediately").await;
 }
 
 #[tokio::test]

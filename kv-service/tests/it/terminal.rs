@@ -1,4 +1,4 @@
-//! Tests that users' text cannot control a terminal in any output of `kvctl`, and stays exact on a pipe.
+//! Tests that `kvctl` escapes control characters in user data on a terminal, and leaves them unchanged on a pipe.
 
 use std::process::{Command, Stdio};
 

@@ -1,5 +1,5 @@
 //! Tests `--upgrade-trial`. A cluster that is created with it has the version of the previous release.
-//! `cargo xtask test --upgrade` tests the return to that release.
+//! `cargo xtask test --upgrade` tests the rollback to that release.
 
 use std::fs;
 

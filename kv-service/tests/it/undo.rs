@@ -332,7 +332,7 @@ async fn the_continuous_backup_undoes_what_the_history_no_longer_has() {
     assert_eq!(state(&client).await, expected);
     undo(&cluster, "a/ --prefix --to-time 2001-01-01T00:00Z --yes")
         .await
-        .fails(1, &["oldest moment", "nothing was changed"]);
+        .fails(1, &["oldest restore point", "nothing was changed"]);
     undo(&cluster, "a/ --prefix --to-time yesterday").await.fails(2, &["a time with its zone"]);
 }
 

@@ -1,4 +1,4 @@
-//! Tests what a certificate in the file of authorities must say about itself.
+//! Tests which properties a certificate in the CA file needs to serve as a trust anchor.
 
 use std::fs;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ type Change = fn(&mut CertificateParams);
 
 /// Each change of an authority, with the words in the refusal of a certificate that it has signed.
 const FLAWS: [(Change, &str); 8] = [
-    (|own| own.is_ca = IsCa::ExplicitNoCa, "is no authority"),
-    (|own| own.is_ca = IsCa::NoCa, "is no authority"),
+    (|own| own.is_ca = IsCa::ExplicitNoCa, "is not a CA"),
+    (|own| own.is_ca = IsCa::NoCa, "is not a CA"),
     (|own| own.key_usages = vec![KeyUsagePurpose::DigitalSignature], "may not sign"),
     (|own| own.not_after = date_time_ymd(2020, 1, 1), "has expired at 2020-01-01"),
     (|own| own.not_before = date_time_ymd(3000, 1, 1), "is not valid before 3000-01-01"),

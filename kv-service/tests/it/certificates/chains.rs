@@ -1,6 +1,7 @@
-//! Tests which chains of callers a node admits: bundles with several paths, unusual ids, and X.509 version 1.
+//! Tests which client certificate chains a node accepts: bundles with several paths, unusual ids, and X.509 version 1.
 //!
-//! Another library validates a caller with `CA:TRUE`, so the tests use both kinds of callers.
+//! Client certificates with `CA:TRUE` are validated by a different library, so the tests run with and without that
+//! flag.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -288,5 +289,5 @@ async fn an_intermediate_of_version_1_signs_nothing() {
             chains.expect(true, &[own, old, "middle-a"]);
         }
     }
-    chains.check().await.nodes[0].says("intermediate authority without X.509 version 3").await;
+    chains.check().await.nodes[0].says("intermediate CA without X.509 version 3").await;
 }

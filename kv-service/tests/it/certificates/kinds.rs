@@ -1,4 +1,4 @@
-//! Tests unusual kinds of certificates, and what `kvd config` and the start say about those that no node accepts.
+//! Tests unusual certificates, and how `kvd config` and a starting node report the unsupported ones.
 
 use crate::cluster::{Cluster, kvd};
 use crate::listeners::{start, words};
@@ -49,7 +49,7 @@ async fn a_chain_that_other_nodes_refuse_is_named_and_the_node_still_starts() {
     for (authority, own, kind, remedy) in [
         (P256, "-sha1", "signed with ecdsa-with-SHA1", "-sha256"),
         ("-newkey rsa:1024", "", "with 1024 bits", "openssl genpkey"),
-        ("-newkey ed448", "", "a key of the kind id-Ed448", "openssl genpkey"),
+        ("-newkey ed448", "", "a key of type id-Ed448", "openssl genpkey"),
         (P256, "-addext 1.2.3.4=critical,DER:0500", "critical extension 1.2.3.4", "reissue it without"),
         (
             P256,
@@ -63,7 +63,7 @@ async fn a_chain_that_other_nodes_refuse_is_named_and_the_node_still_starts() {
             "cannot be decoded",
             "reissue it",
         ),
-        (&format!("{P256} {LEAF}"), "", "\"CN=ca\" is no authority", "CA:TRUE"),
+        (&format!("{P256} {LEAF}"), "", "\"CN=ca\" is not a CA", "CA:TRUE"),
     ] {
         let mut cluster = Cluster::plan(1, &[]);
         let flags = peer_flags(&cluster, authority, &format!("{P256} {LEAF} {own}"));

@@ -1,4 +1,4 @@
-//! Tests that a change of one file refuses the next connection, and that the log says why.
+//! Tests that after a TLS file changes, the node rejects the next connection that is no longer valid and logs why.
 
 use std::fs::{self, File};
 use std::sync::Arc;
@@ -134,8 +134,8 @@ async fn the_log_names_a_refused_caller_without_a_line_for_each_attempt() {
     for (subject, reason) in [
         ("CN=foreign", "\"CN=foreign\" has no valid signature"),
         ("CN=revoked", "is revoked"),
-        ("", "has shown no certificate"),
-        ("CN=no-node", "not that of a node"),
+        ("", "presented no certificate"),
+        ("CN=no-node", "not a node certificate"),
     ] {
         node.says(reason).await;
         let log = node.log();

@@ -1,4 +1,4 @@
-//! Tests the warnings of settings that work, and admit more callers than an operator expects.
+//! Tests the warnings about valid TLS settings that admit more clients than an operator would expect.
 
 use rcgen::{BasicConstraints, IsCa};
 
@@ -7,9 +7,9 @@ use crate::cluster::Cluster;
 use crate::listeners::{ready, start, words};
 use crate::pki::{Authority, host};
 
-const OUTDATED: &str = "the revocation list is outdated since 2021-01-01";
+const OUTDATED: &str = "the CRL is outdated (an update was due at 2021-01-01";
 const SIGNS: &str = "has CA:TRUE";
-const OPEN: &str = "has no authority";
+const OPEN: &str = "has no CA";
 
 fn warnings_of_config(cluster: &Cluster, flags: &str) -> String {
     let (code, errors) = config(cluster, flags);

@@ -1,4 +1,4 @@
-//! Backs up to a real server for S3, and to a mock that has the faults of real buckets.
+//! Tests continuous backup to a real S3 server, and to a mock that injects typical S3 faults.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Runs SeaweedFS, a real server for S3, on loopback and with TLS. `xtask/clients/install.sh` installs it.
+//! Runs SeaweedFS, a real S3 server, on loopback and with TLS. `xtask/clients/install.sh` installs it.
 
 use std::env;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! Tests that a backup which only seems to work is reported, and that a restore refuses what it cannot repeat.
+//! Tests that a silently broken backup is reported, and that a restore fails if it cannot reproduce the state.
 
 use std::fs;
 use std::time::UNIX_EPOCH;

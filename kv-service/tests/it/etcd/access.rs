@@ -1,4 +1,4 @@
-//! Tests the calls for users and roles.
+//! Tests the etcd API for users and roles.
 
 use kv_client::etcd::authpb::{Permission, permission};
 use kv_client::etcd::etcdserverpb::watch_request::RequestUnion;

@@ -1,4 +1,4 @@
-//! Tests the alarms, and the ways out of a full store.
+//! Tests alarms, and recovery from a full store.
 
 use kv_client::etcd::etcdserverpb::alarm_request::AlarmAction::{self, Activate, Deactivate, Get};
 use kv_client::etcd::etcdserverpb::{

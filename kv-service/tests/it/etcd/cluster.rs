@@ -1,4 +1,4 @@
-//! Tests the calls of etcd that change the members or show the state of a node.
+//! Tests the etcd API for membership changes and node status.
 
 mod joining;
 

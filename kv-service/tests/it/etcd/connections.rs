@@ -1,4 +1,4 @@
-//! Tests how calls end: with an early error, at their time limit, and beside a leader that stops.
+//! Tests how requests end on an early error, on a timeout, and when the leader stops.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 

@@ -1,4 +1,4 @@
-//! Tests that the guards of a node stop no healthy cluster, and do not stay quiet over a broken one.
+//! Tests that a node's safety checks report a broken cluster and never stop a healthy one.
 
 use std::fs;
 use std::path::Path;

@@ -122,5 +122,5 @@ async fn an_import_fails_when_a_lease_ends_only_in_the_new_cluster() {
     let moving = import(&new, &old.nodes[0].client);
     new.nodes[0].has_applied("key", b"1").await;
     new.client().revoke_lease(lease.id()).await.unwrap();
-    fails_with(moving, "has not renewed the lease").await;
+    fails_with(moving, "did not renew lease").await;
 }

@@ -1,4 +1,4 @@
-//! Restores snapshots with the flags of `etcdutl`, and follows their source with `kvctl import --keep-revisions`.
+//! Restores snapshots with `etcdutl`'s flags, then catches up with the source using `kvctl import --keep-revisions`.
 //! `xtask/clients/restore_test.py` compares the results with a real etcd.
 
 use std::fs;
@@ -99,7 +99,7 @@ fn a_cut_snapshot_and_a_directory_of_etcd_are_refused() {
     let (cluster, bytes) = (Cluster::plan(1, &[]), fs::read(OF_ETCD).unwrap());
     let (file, dir) = (cluster.scratch().join("copy"), &cluster.nodes[0].dir);
     fs::write(&file, &bytes[..10_000]).unwrap();
-    restore(&cluster, 0, &file, &["--skip-hash-check"]).fails(8, &["cut after 10000 bytes"]);
+    restore(&cluster, 0, &file, &["--skip-hash-check"]).fails(8, &["truncated after 10000 bytes"]);
     fs::write(&file, &bytes[..bytes.len() - 32]).unwrap();
     restore(&cluster, 0, &file, &[]).fails(8, &["--skip-hash-check"]);
     assert!(!dir.exists());
@@ -159,7 +159,7 @@ async fn an_import_stops_when_the_revisions_would_differ() {
     written.client().put("key", "other").await.unwrap();
     fails_with(moving, "is at revision 4 (expected 3").await;
     source.put("key", [0; 50_000]).await.unwrap();
-    fails_with(import(&written, &old), "the clusters differ from the key").await;
+    fails_with(import(&written, &old), "the clusters differ starting at key").await;
 
     source.put("key", [1; 50_000]).await.unwrap();
     fails_with(import(&small, &old), "is at revision 6 (expected 5").await;

@@ -119,7 +119,7 @@ async fn passwords_that_etcd_cannot_check_are_named_until_they_are_set_again() {
     let said = as_root(&cluster, "doctor --seconds 0").await;
     assert!(said.code == Some(1) && said.out.contains("would not work in etcd: ann, root\n"), "{said:?}");
 
-    convert(&saved, &file, "etcd", None).fails(1, &["root needs a new one", "standard input"]);
+    convert(&saved, &file, "etcd", None).fails(1, &["root needs a new password", "standard input"]);
     assert!(!file.exists());
     let said = convert(&saved, &file, "etcd", Some(login[3].as_ref())).succeeds();
     assert!(said.out.contains("the passwords of ann: "), "{said:?}");

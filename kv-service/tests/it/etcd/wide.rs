@@ -1,4 +1,4 @@
-//! Tests the limits and the rules of etcd that cluster version 3 brings.
+//! Tests the etcd-compatible limits and rules that cluster version 3 enables.
 
 use bytes::Bytes;
 use kv_client::command::{Operation, Put, Transaction};

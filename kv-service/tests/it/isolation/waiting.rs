@@ -1,4 +1,4 @@
-//! Tests that the calls of a client that reads do not wait for memory which they hold themselves.
+//! Tests that a client that reads its responses never deadlocks on memory held by its own requests.
 
 use std::iter::repeat_n;
 

@@ -1,4 +1,4 @@
-//! Tests requests that are short, but cause much work.
+//! Tests small requests that are expensive to execute.
 
 use std::fs;
 use std::iter::repeat_n;

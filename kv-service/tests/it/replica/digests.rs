@@ -1,4 +1,4 @@
-//! Tests the comparison of the states.
+//! Tests the state digests with which replicas detect divergence.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};

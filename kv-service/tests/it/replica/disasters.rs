@@ -58,7 +58,7 @@ async fn one_stopped_replica_continues_after_a_lost_majority() {
     };
     assert!(matches!(examine(0).await, Err(RecoverError::Folder(_))));
     replicas.remove(0).stop().await.unwrap();
-    assert!(examine(0).await.unwrap_err().to_string().contains("runs"));
+    assert!(examine(0).await.unwrap_err().to_string().contains("is still running"));
     replicas.remove(0).stop().await.unwrap();
     let names_both = |text: &String| {
         let absent = text.split_once("no connection to").map_or("", |(_, absent)| absent);

@@ -1,4 +1,4 @@
-//! Tests what a program learns when its replica fails or stops, on runtimes with several threads.
+//! Tests what an application sees when its replica fails or stops, on multi-threaded runtimes.
 
 use std::sync::Arc;
 

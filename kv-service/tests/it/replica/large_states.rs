@@ -1,4 +1,4 @@
-//! Tests states whose copies take long, or whose snapshots do not decode.
+//! Tests application states that are slow to copy, or whose snapshots cannot be decoded.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Tests that replicas notice the usual mistakes of a program, and stay quiet for a correct one.
+//! Tests that replicas detect common application bugs, and raise no alarm for a correct application.
 
 use std::collections::HashSet;
 use std::io::{Read, Write};
@@ -273,7 +273,7 @@ async fn a_single_replica_proves_its_replay_too() {
     assert_eq!(old.compared().await, Ok(()));
     old.stop().await.unwrap();
     let new = alone(&site, Simple(Account::<true>::default())).await;
-    problem(&new, "another state").await;
+    problem(&new, "did not reproduce the state").await;
     new.stop().await.unwrap();
     std::fs::remove_file(site.dir.path().join("digest")).unwrap();
     assert_eq!(alone(&site, Simple(Account::<true>::default())).await.compared().await, Ok(()));
@@ -337,7 +337,7 @@ async fn a_new_field_that_differs_holds_the_version_and_a_new_member_needs_no_co
     stop_all(old).await;
     let wrong = three::<Counting<true, true>>(&site).await;
     for replica in &wrong {
-        assert!(problem(replica, "does not rise to 2").await.contains(&site.addresses[2]));
+        assert!(problem(replica, "cannot upgrade to version 2").await.contains(&site.addresses[2]));
         assert_eq!((replica.execute(&1).await, replica.version().await), (Ok(()), Ok(1)));
     }
     stop_all(wrong).await;

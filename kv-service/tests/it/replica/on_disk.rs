@@ -1,4 +1,4 @@
-//! Kills the processes of the example `on_disk`. `KV_KILLS=100` is the long form.
+//! Tests that the `on_disk` example survives killed processes. Set `KV_KILLS=100` for a longer run.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -107,7 +107,7 @@ async fn a_terminating_or_recreated_namespace_is_refused_and_its_plan_is_kept() 
     assert_eq!(state(&client).await.len(), 1);
 
     client.delete(NAMESPACE).await.unwrap();
-    undo(&cluster, "-n shop --yes").await.fails(4, &["an unfinished undo has another revision"]);
+    undo(&cluster, "-n shop --yes").await.fails(4, &["an unfinished undo targets a different revision"]);
     compact(&client).await;
     follow(&cluster, &refused, "then run").await.succeeds();
     follow(&cluster, &undo(&cluster, "-n shop").await, "to resume it").await.succeeds();

@@ -1,4 +1,4 @@
-//! Tests members that join and restart in the way of etcd.
+//! Tests members that join and restart using etcd's procedure.
 
 use futures_util::future::try_join_all;
 use kv_client::etcd::etcdserverpb::{
@@ -160,7 +160,7 @@ async fn only_one_of_two_nodes_adopts_a_reserved_id() {
     }
     assert!(cluster.nodes[1].terminate().await.success(), "a signal ends the wait");
     cluster.nodes[..2].iter_mut().for_each(Node::start);
-    let has_adopted = |at: &usize| cluster.nodes[*at].log().contains("has adopted the id");
+    let has_adopted = |at: &usize| cluster.nodes[*at].log().contains("adopted the id");
     let winner = eventually("an adoption", async || (1..3).find(has_adopted)).await;
     is_refused(&mut cluster.nodes[3 - winner], "has already been bootstrapped").await;
 }

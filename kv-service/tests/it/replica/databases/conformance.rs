@@ -1,4 +1,4 @@
-//! Tests that the conformance check names each planted mistake, and passes correct applications.
+//! Tests that the conformance check reports each deliberate bug, and passes correct applications.
 
 use kv_service::replica::conformance::{Rule, Violation, check};
 

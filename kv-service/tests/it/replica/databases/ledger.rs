@@ -1,4 +1,4 @@
-//! A database in one file, whose transactions are renames. It can have a planted mistake.
+//! A single-file test database that commits by renaming the file. Tests can enable deliberate bugs in it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
