@@ -1,7 +1,7 @@
 //! The HTTP API behind the key browser, `kvctl ls` and `kvctl history`. Each JSON response is a *page*.
 //!
-//! In a request, keys are percent-encoded. In a page, they are in base64, and revisions are strings, because JavaScript
-//! rounds large numbers. Readers ignore unknown fields.
+//! Keys are percent-encoded in requests and base64-encoded in responses. Revisions are returned as strings, because
+//! JavaScript rounds large numbers. Clients ignore unknown fields.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::de::Error;
@@ -13,15 +13,15 @@ pub const LEVEL_PATH: &str = "/ui/keys/level";
 ///
 /// With `only_deletes=true`, returns only revisions that delete a requested key. kvd 0.1.5 ignores that parameter.
 pub const CHANGES_PATH: &str = "/ui/keys/changes";
-/// Takes `key` and the `revision` that has written it, and returns a [`Version`].
+/// Takes `key` and the `revision` at which it was written, and returns a [`Version`].
 pub const VALUE_PATH: &str = "/ui/keys/value";
 
-/// Shows that a request does not come from a web page, which cannot set a header that starts with `Sec-`.
+/// Header proving that a request is not from a web page, since scripts cannot set `Sec-` headers.
 pub const TOOL_HEADER: &str = "sec-kvd-tool";
 
-/// The highest `limit`.
+/// The maximum value of the `limit` parameter.
 pub const MOST_ROWS: u64 = 500;
-/// The longest [`Preview::start`].
+/// The maximum length of [`Preview::start`].
 pub const PREVIEW_BYTES: usize = 80;
 
 /// Bytes in base64.
@@ -57,28 +57,28 @@ impl<'de> Deserialize<'de> for Number {
     }
 }
 
-/// The response to each read.
+/// The envelope shared by all responses.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Page<T> {
     /// The revision of the store.
     pub revision: Number,
     /// The oldest revision that can be read.
     pub oldest_revision: Number,
-    /// Whether the node could not confirm that it has all writes. The request must allow that with `stale=true`.
+    /// Set if the node could not confirm that it is up to date. Only possible if the request passed `stale=true`.
     pub stale: bool,
     /// The result of the read.
     #[serde(flatten)]
     pub contents: T,
 }
 
-/// The entries that start with a prefix, in the order of their keys.
+/// A directory-style listing of the keys under a prefix, in key order.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Level {
     /// The entries of this page.
     pub entries: Vec<Entry>,
     /// The total number of keys across all pages.
     pub keys: u64,
-    /// The `from` of the next page.
+    /// The `from` parameter that fetches the next page, if any.
     pub next: Option<Binary>,
 }
 
@@ -88,12 +88,12 @@ pub struct Level {
 pub enum Entry {
     /// The keys that share the next path segment.
     Directory {
-        /// The start of these keys, through the slash.
+        /// Their common prefix, including the trailing slash.
         prefix: Binary,
         /// The number of keys with this prefix.
         keys: u64,
     },
-    /// A key without a further slash.
+    /// A key with no slash after the requested prefix.
     Key {
         /// The whole key.
         key: Binary,
@@ -104,7 +104,7 @@ pub enum Entry {
     },
 }
 
-/// A short form of a value.
+/// A truncated value.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Preview {
     /// The length of the value.
@@ -116,18 +116,18 @@ pub struct Preview {
 /// Recent changes, newest first. A page can be empty even if more pages follow.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Changes {
-    /// The revisions that have changed a requested key.
+    /// The revisions that changed a requested key.
     pub revisions: Vec<Revision>,
-    /// The `before` of the next page.
+    /// The `before` parameter that fetches the next page, if any.
     pub next: Option<Number>,
 }
 
-/// What one revision has changed in the requested keys.
+/// The changes that one revision made to the requested keys.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Revision {
     /// The revision.
     pub revision: Number,
-    /// The kind of its first 10,000 changes.
+    /// Whether the changes are puts, deletions or both, based on the first 10,000.
     pub kind: Kind,
     /// The number of changed keys.
     pub count: u64,
@@ -135,7 +135,7 @@ pub struct Revision {
     pub first: Vec<Change>,
     /// A common prefix of the changed keys.
     pub prefix: Binary,
-    /// The command that undoes the revision, if the history has the state before it.
+    /// The command that undoes the revision, if the preceding state is still in the history.
     pub undo: Option<String>,
 }
 
@@ -165,7 +165,7 @@ pub struct Change {
 pub struct Version {
     /// The whole value.
     pub value: Binary,
-    /// The revision that has created the key.
+    /// The revision at which the key was created.
     pub create_revision: Number,
     /// The number of puts since then.
     pub version: u64,

@@ -40,14 +40,11 @@ use raft_net::connector::{Connector, TcpConnector};
 /// requests on it at the same time. Watches use separate connections. To use more connections for
 /// reads and writes, create more clients.
 ///
-/// * **Linearizable reads and writes** go to the leader. The client repeats a failed request until the deadline of
-///   the call. While the leader is unknown, one caller searches for the leader, and the other callers wait for the
-///   result.
-/// * **Serializable reads** are answered by the first endpoint from its own state. With
-///   [`Options::serializable_anywhere`], the client tries the next endpoint after an error, or
-///   if no response has begun after a round trip plus 100 ms. The next endpoint
-///   may have an older state. To refuse states
-///   that are too old, set [`ReadOptions::min_revision`].
+/// * **Linearizable reads and writes** go to the leader. Failed requests are retried until the call's deadline. While the
+///   leader is unknown, one caller searches for it and the others wait for the result.
+/// * **Serializable reads** are served from the first endpoint's local state. With [`Options::serializable_anywhere`],
+///   the client tries the next endpoint after an error, or if no response starts arriving within a round trip plus 100
+///   ms. That endpoint may be further behind; set [`ReadOptions::min_revision`] to bound the staleness.
 /// * **Writes** belong to a session, which the first write opens. All attempts of a write have the same tag
 ///   (session id and sequence number), so the store applies the write only once. If the cluster has removed
 ///   the session, the client repeats the write in a new session. If an earlier attempt may have been applied,
@@ -83,8 +80,7 @@ impl Client {
         Self::with_connector(endpoints, options, TcpConnector)
     }
 
-    /// Creates a client like [`new`](Self::new), but uses the streams of `connector` instead of
-    /// TCP.
+    /// Like [`new`](Self::new), but opens connections through `connector` instead of plain TCP.
     ///
     /// # Errors
     /// [`NoEndpoints`] if the list is empty.
@@ -138,7 +134,7 @@ impl Client {
         self.report(address).await.map(|report| report.status)
     }
 
-    /// Like [`status`](Self::status), but also returns the node's problems as values.
+    /// Like [`status`](Self::status), but also returns the node's problems in structured form.
     ///
     /// # Errors
     /// The reason why the node did not answer.
@@ -152,8 +148,7 @@ impl Client {
         status.map_err(|problem| node.failure(problem))
     }
 
-    /// Returns the members of the cluster. The first node that answers sends its list, which can be
-    /// outdated.
+    /// Returns the member list of the first node to respond. The list may be stale.
     ///
     /// # Errors
     /// [`Error::NotApplied`]: no node answered in time.
@@ -168,7 +163,7 @@ impl Client {
     /// client can still read.
     ///
     /// # Errors
-    /// No node closed the session in time. The session stays open until the cluster removes it.
+    /// Fails if the session could not be closed in time. It then stays open until the cluster evicts it.
     pub async fn close(&self) -> Result<(), Error> {
         let attempts = self.attempts();
         // A timeout here is not an error: a lease that was not revoked expires by itself.

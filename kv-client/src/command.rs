@@ -114,8 +114,8 @@ pub const MAX_DEPTH: usize = 8;
 /// length fit into one command.
 pub const MAX_COMMAND_BYTES: usize = 2 * MAX_VALUE_BYTES + 4 * MAX_KEY_BYTES;
 
-/// The maximum length of the results of one transaction in bytes. The store refuses a write with
-/// longer results, see [`Outcome::CopiesTooMuch`] and [`Outcome::Ran`].
+/// The maximum size of one transaction's results, in bytes. The store rejects a write with larger results; see
+/// [`Outcome::CopiesTooMuch`] and [`Outcome::Ran`].
 pub const MAX_RESULT_BYTES: usize = 2 * MAX_VALUE_BYTES;
 
 /// The maximum number of requests that a session can have in flight. The store keeps at most this
@@ -140,7 +140,7 @@ pub const LEASE_TTL_MS: RangeInclusive<u64> = 500..=MAX_TTL_MS;
 /// The longest TTL of a lease, in milliseconds. The limit is about 285 years, as in etcd.
 const MAX_TTL_MS: u64 = 9_000_000_000 * 1000;
 
-/// A change of the store. The command borrows its keys and values.
+/// A state machine command. It borrows its keys and values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command<'a> {
     /// Runs a transaction.
@@ -179,9 +179,8 @@ pub enum Command<'a> {
         /// distinguishes a lease from a later lease with the same id.
         leases: Vec<(u64, u64)>,
     },
-    /// Stores the times at which leases end. Without these times, the next leader would give each lease its full TTL
-    /// again. Only a leader proposes this command. The store ignores the command if the term of its log entry differs
-    /// from `term`.
+    /// Persists lease expiry times, so that the next leader does not reset each lease to its full TTL. Only a leader
+    /// proposes this command. The store ignores it if the term of its log entry differs from `term`.
     SetDeadlines {
         /// The term in which the leader created the command.
         term: u64,
@@ -213,7 +212,7 @@ pub enum Command<'a> {
     },
 }
 
-/// The time at which a lease ends.
+/// A lease's expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deadline {
     /// The id of the lease.

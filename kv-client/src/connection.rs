@@ -36,9 +36,8 @@ use crate::response::Response;
 pub(crate) use handshake::refusal_of_old_node;
 use raft_net::connector::BoxStream;
 
-/// The maximum size of frames in both directions. The head (the encoded message) must have room for
-/// the three keys of a range query, or for the list of members. The tail (the raw payload) must
-/// have room for the longest command.
+/// Frame size limits for both directions. The head (the encoded message) must fit a range query's three keys or the
+/// member list. The tail (the raw payload) must fit the largest command.
 pub const FRAME_LIMITS: FrameLimits =
     FrameLimits { head_bytes: 64 * 1024, tail_bytes: MAX_COMMAND_BYTES as u32 };
 
@@ -48,7 +47,7 @@ pub const fn frame_limits(protocol: u16) -> FrameLimits {
     if protocol >= 2 { LONG_REPLY_LIMITS } else { FRAME_LIMITS }
 }
 
-/// These limits have space for the longest key, and for a change with two of the longest values.
+/// Limits large enough for the longest key, and for a watch event with maximum-size old and new values.
 pub const LONG_REPLY_LIMITS: FrameLimits = FrameLimits {
     head_bytes: 2 * FRAME_LIMITS.head_bytes,
     tail_bytes: 2 * crate::command::Limits::WIDE.value_bytes as u32 + FRAME_LIMITS.tail_bytes,
@@ -103,10 +102,10 @@ struct Answered {
     tail: Bytes,
 }
 
-/// The result of a request that got a refusal, or no valid reply.
+/// A request that was refused or received no valid reply.
 #[derive(Debug)]
 pub(crate) struct Failed {
-    /// Whether the node may have performed the request. If this is false, the node never performs it.
+    /// Whether the node may have executed the request. If false, it never will.
     pub(crate) may_be_applied: bool,
     pub(crate) problem: Problem,
 }
@@ -155,7 +154,7 @@ impl Connection {
         self.path.round_trip
     }
 
-    /// Whether a reply has arrived only in part.
+    /// Whether a reply is partially received.
     pub(crate) fn is_receiving(&self) -> bool {
         self.path.is_receiving.load(Ordering::Relaxed)
     }
@@ -170,8 +169,8 @@ impl Connection {
         !self.calls.is_closed() && !self.is_logged_out.load(Ordering::Relaxed)
     }
 
-    /// If the node has refused a request because of the login, makes the client open a new connection for its
-    /// next requests, so that it logs in again.
+    /// Marks the connection unusable if `failed` reports an invalid login, so that the next request reconnects and logs
+    /// in again.
     pub(crate) fn check_login(&self, failed: &Failed) {
         if failed.problem.needs_login() {
             self.is_logged_out.store(true, Ordering::Relaxed);
@@ -211,7 +210,7 @@ impl Connection {
         Ok(Response { value: (answer, tail), revision, term, index })
     }
 
-    /// Sends one of the client's own requests that has no payload, and notes an expired login.
+    /// Sends a request with no payload as the client's own user, and calls `check_login` on failure.
     pub(crate) async fn query(
         &self,
         body: &Body,
@@ -220,7 +219,8 @@ impl Connection {
         self.call(None, body, &Bytes::new(), &timeouts).await.inspect_err(|failed| self.check_login(failed))
     }
 
-    /// The wait needs no attempt timeout: without progress, the requests that hold the slots time out.
+    /// Waits for a free request slot. No attempt timeout is needed: if the connection stalls, the in-flight requests time
+    /// out and release their slots.
     async fn wait_for_slot(&self, timeouts: &Timeouts) -> Result<OwnedSemaphorePermit, Failed> {
         let acquire = Arc::clone(&self.slots).acquire_owned();
         let slot = match timeouts.deadline {

@@ -1,4 +1,4 @@
-//! Errors of calls. The error of a write states whether the write may have been applied.
+//! Client errors. A write error indicates whether the write may have been applied.
 
 use std::io;
 use std::sync::Arc;
@@ -137,7 +137,7 @@ pub enum Rejection {
     #[error("the sum does not fit into 64 bits")]
     Overflow,
     /// The new value would exceed the maximum length.
-    #[error("the value would have {length} bytes (at most {most})")]
+    #[error("the value would be {length} bytes long (at most {most})")]
     ValueTooLong {
         /// The length that the value would have, in bytes.
         length: u64,
@@ -170,7 +170,7 @@ pub enum Rejection {
     },
 }
 
-/// An error of one node.
+/// An error from one node.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{address}: {problem}")]
 pub struct NodeError {
@@ -193,7 +193,7 @@ pub enum Problem {
     /// The node has refused the connection.
     #[error("{0}")]
     HelloRefused(HelloRefusal),
-    /// The node belongs to a different cluster from the first node that the client has reached.
+    /// The node is in a different cluster than the first node this client connected to.
     #[error(
         "the node belongs to cluster {found:032x} (expected {expected:032x}): remove it from the endpoints"
     )]
@@ -209,8 +209,7 @@ pub enum Problem {
     /// The node has closed the connection.
     #[error("the node closed the connection")]
     Closed,
-    /// A reply is outstanding, and the node has sent nothing for this time. The node hangs, or the
-    /// network does not deliver its messages.
+    /// The node sent nothing for this long while a reply was outstanding. It is hung or partitioned.
     #[error("the node has sent nothing for {0:?}")]
     Silent(Duration),
     /// The node has not answered this request in time.
@@ -219,7 +218,7 @@ pub enum Problem {
     /// The node uses TLS, and the client does not.
     #[error("the node uses TLS: connect with its CA certificate")]
     NeedsTls,
-    /// The program that answers at this address is not a node.
+    /// The server at this address does not speak this client's protocol.
     #[error("{what}: {0}", what = if .0.is_other_version() { "the node has another version" } else { "not a node's client port" })]
     Preamble(PreambleError),
     /// The node has sent an invalid frame.
@@ -283,7 +282,7 @@ impl Problem {
         )
     }
 
-    /// TLS and `read_exact` report a connection that the node has closed as an early end of the stream.
+    /// Converts an I/O error. `UnexpectedEof` is how TLS and `read_exact` report that the node closed the connection.
     pub(crate) fn broken(error: io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::UnexpectedEof => Self::Closed,

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::Write;
 
-/// Whether a character can control a terminal, end a line, reorder a line, or hide itself in a line.
+/// Whether a character is a control character, line separator, bidirectional control or zero-width space.
 const fn is_special(character: char) -> bool {
     matches!(
         character,
@@ -32,8 +32,8 @@ fn replace_special(text: &str, escape: impl Fn(char) -> String) -> Cow<'_, str> 
     escaped.into()
 }
 
-/// Escapes control characters, as in `\n` and `\u{1b}`. Quotes and backslashes stay, so the function can
-/// take a whole message, even if parts of the message are already escaped.
+/// Escapes control characters, as in `\n` and `\u{1b}`. Quotes and backslashes are left alone, so this is safe to apply
+/// to a message that is already partly escaped.
 #[must_use]
 pub fn printable(text: &str) -> Cow<'_, str> {
     replace_special(text, |character| character.escape_debug().to_string())
@@ -46,20 +46,20 @@ pub fn printable_bytes(bytes: &[u8]) -> String {
     chunks.map(|chunk| format!("{}{}", printable(chunk.valid()), chunk.invalid().escape_ascii())).collect()
 }
 
-/// Escapes the control characters that JSON allows in strings. The value of the JSON line stays the same.
+/// Escapes the control characters that JSON allows in strings, without changing the decoded value.
 #[must_use]
 pub fn printable_json(line: &str) -> Cow<'_, str> {
     replace_special(line, |character| format!("\\u{:04x}", u32::from(character)))
 }
 
-/// Whether a shell gives a character no special meaning.
+/// Whether a character is safe to use unquoted in a shell.
 #[must_use]
 pub fn is_plain_in_shell(character: char) -> bool {
     !character.is_ascii() || character.is_ascii_alphanumeric() || "%+,-./:=@_".contains(character)
 }
 
-/// Quotes a text as one word of a shell command, on one line. Only a text with control characters needs the
-/// form `$'…'`, which some old shells lack.
+/// Quotes `text` as a single shell word on one line. Uses `$'…'`, which some old shells do not support, only if `text`
+/// contains control characters.
 #[must_use]
 pub fn shell_word(text: &str) -> String {
     if text.contains(is_special) {

@@ -17,10 +17,10 @@ const MAX_CELL_CHARS: usize = 60;
 /// The spaces after each column.
 const PADDING: u16 = 2;
 
-/// A wider column wraps its cells before a table is split.
+/// Columns are wrapped down to this width before a table is split.
 const WRAPPED_COLUMN_CHARS: u16 = 24;
 
-/// The width of a terminal that does not report one.
+/// Fallback for terminals that do not report their width.
 const DEFAULT_WIDTH: u16 = 80;
 
 /// The format of the output.
@@ -62,7 +62,7 @@ pub fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [
     }
 }
 
-/// Wraps long cells. Columns that still do not fit move to another table, which repeats the first column.
+/// Fits a table to `width` by wrapping cells. Overflow columns go into further tables that repeat the first column.
 fn fitted<const N: usize>(header: [&str; N], rows: &[[String; N]], width: u16) -> String {
     let widths = with_columns(header, rows, &Vec::from_iter(0..N)).column_max_content_widths();
     let needed = |columns: &[usize]| {
@@ -95,7 +95,7 @@ fn with_columns<const N: usize>(header: [&str; N], rows: &[[String; N]], columns
     table
 }
 
-/// Formats bytes as a text on one line.
+/// Formats bytes as one line of escaped text.
 #[must_use]
 pub fn text(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
@@ -104,7 +104,7 @@ pub fn text(bytes: &[u8]) -> String {
     }
 }
 
-/// Formats bytes as a short text on one line. A longer text ends with `…`.
+/// Like [`text`], but truncates long output with `…` to fit a table cell.
 #[must_use]
 pub fn cell(bytes: &[u8]) -> String {
     let text = text(bytes);

@@ -23,11 +23,11 @@ const PREFIX_BYTES: usize = 5;
 /// The HTTP/2 flow-control window: how many unread bytes the server may send for one call.
 const WINDOW_BYTES: u32 = 4 << 20;
 
-/// Why a call has failed.
+/// Why a call failed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GrpcError {
-    /// The server has answered with an error.
+    /// The server returned an error status.
     #[error("{text} (gRPC code {code})")]
     Status {
         /// The code of the error.
@@ -49,14 +49,14 @@ fn connection(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Grp
 pub struct Grpc {
     requests: SendRequest<Outgoing>,
     authority: String,
-    /// Additional headers of all calls.
+    /// Extra headers sent with every call.
     headers: Vec<(&'static str, String)>,
 }
 
 /// The body of a request, which ends when all senders of the channel are dropped.
 struct Outgoing(mpsc::UnboundedReceiver<Bytes>);
 
-/// A streaming gRPC call, with requests of type `Q` and answers of type `A`.
+/// A streaming gRPC call, with requests of type `Q` and responses of type `A`.
 pub struct Call<Q, A> {
     requests: Option<mpsc::UnboundedSender<Bytes>>,
     answers: Answers,
@@ -95,11 +95,10 @@ impl Grpc {
         self
     }
 
-    /// Makes a call that has one request and one answer. The path has the form
-    /// `package.Service/Method`.
+    /// Makes a unary call. The path has the form `package.Service/Method`.
     ///
     /// # Errors
-    /// [`GrpcError`]: the call has failed, or has no answer.
+    /// [`GrpcError`]: the call failed or returned no response.
     pub async fn call<Q: Message, A: Message + Default>(
         &self,
         path: &str,
@@ -111,7 +110,7 @@ impl Grpc {
         call.next().await?.ok_or_else(|| connection("the server sent no response"))
     }
 
-    /// Starts a call with any number of requests and answers.
+    /// Starts a bidirectional streaming call.
     ///
     /// # Errors
     /// The path or a header is invalid.
@@ -158,12 +157,12 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
         }
     }
 
-    /// Closes the request stream of this call. Answers can still arrive.
+    /// Closes the request stream. Responses can still arrive.
     pub fn end(&mut self) {
         self.requests = None;
     }
 
-    /// Waits until the server begins to answer.
+    /// Waits for the response headers.
     ///
     /// # Errors
     /// The connection has failed.
@@ -179,8 +178,7 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
         Ok(())
     }
 
-    /// Waits for the next answer. Returns `None` after the last answer of a successful call. If the
-    /// caller drops the future, no answer is lost.
+    /// Waits for the next response. Returns `None` once the call completes successfully. Cancel-safe.
     ///
     /// # Errors
     /// [`GrpcError`]: the call has failed.
@@ -217,7 +215,7 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
     }
 }
 
-/// Replaces `%XX` by the byte with this hexadecimal code.
+/// Percent-decodes `text`.
 fn unescaped(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

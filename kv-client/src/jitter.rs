@@ -10,7 +10,7 @@ thread_local! {
     static IS_DISABLED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Makes the clients on this thread use fixed waiting times, so that a simulation can repeat a run.
+/// Disables jitter for clients on this thread, to make simulations deterministic.
 #[cfg(feature = "testing")]
 pub fn disable_jitter() {
     IS_DISABLED.set(true);

@@ -87,7 +87,7 @@ struct Line {
     key_b64: Option<String>,
     value: Option<String>,
     value_b64: Option<String>,
-    // `Pair::with_meta` writes these fields. The store chooses them anew for each put.
+    // Written by `Pair::with_meta` but ignored on input, because the store assigns new metadata on each put.
     #[serde(rename = "create_revision")]
     _create_revision: Option<IgnoredAny>,
     #[serde(rename = "mod_revision")]
@@ -108,8 +108,8 @@ pub fn parse(line: &[u8]) -> Result<(Vec<u8>, Vec<u8>), LineError> {
     pair(serde_json::from_slice(without_mark(line))?)
 }
 
-/// Removes the first pair from a line, and returns its key and its value. Returns `None` if the line is blank.
-/// A line has several pairs if `cat` has joined files without a final line end. A comma can follow a pair.
+/// Consumes the next key-value pair in `line`, and any trailing comma. Returns `None` if the rest is blank. A line can
+/// hold several pairs if files without a final newline were concatenated.
 #[doc(hidden)]
 pub fn parse_next(line: &mut &[u8]) -> Option<Result<KeyAndValue, LineError>> {
     *line = without_mark(line.trim_ascii_start());

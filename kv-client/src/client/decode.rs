@@ -14,7 +14,6 @@ use crate::response::Versioned;
 /// short value would keep the whole read buffer in memory.
 const COPY_BELOW: usize = 4096;
 
-/// Converts the answer to a command.
 pub(super) fn outcome(answer: Answer, tail: Bytes) -> Result<(Outcome, Bytes), Problem> {
     match answer {
         Answer::Applied(outcome) => Ok((outcome, own(tail))),
@@ -22,7 +21,6 @@ pub(super) fn outcome(answer: Answer, tail: Bytes) -> Result<(Outcome, Bytes), P
     }
 }
 
-/// Converts the answer to a get.
 pub(super) fn value(answer: Answer, tail: Bytes) -> Result<Option<Versioned>, Problem> {
     match answer {
         Answer::Value(meta) => Ok(meta.map(|meta| Versioned { bytes: own(tail), meta })),
@@ -30,7 +28,6 @@ pub(super) fn value(answer: Answer, tail: Bytes) -> Result<Option<Versioned>, Pr
     }
 }
 
-/// Converts the answer to a range query.
 pub(super) fn page(answer: Answer, tail: Bytes) -> Result<Page, Problem> {
     let Answer::Page { count, more, total } = answer else {
         return Err(Problem::Unexpected { expected: "page" });
@@ -44,7 +41,6 @@ pub(super) fn page(answer: Answer, tail: Bytes) -> Result<Page, Problem> {
     Ok(Page { records, more, total })
 }
 
-/// Converts the answer to a status request.
 pub(super) fn status(answer: Answer, tail: Bytes) -> Result<NodeReport, Problem> {
     match answer {
         Answer::Status => serde_json::from_slice(&tail).map_err(|error| Problem::Status(Arc::new(error))),
@@ -52,7 +48,6 @@ pub(super) fn status(answer: Answer, tail: Bytes) -> Result<NodeReport, Problem>
     }
 }
 
-/// Converts the answer to a request for the members.
 pub(super) fn members(answer: Answer, _tail: Bytes) -> Result<Vec<Member>, Problem> {
     match answer {
         Answer::Members(members) => Ok(members),
@@ -60,7 +55,6 @@ pub(super) fn members(answer: Answer, _tail: Bytes) -> Result<Vec<Member>, Probl
     }
 }
 
-/// Converts the answer to a membership change.
 pub(super) fn members_changed(answer: Answer, _tail: Bytes) -> Result<(), Problem> {
     match answer {
         Answer::MembersChanged => Ok(()),
@@ -68,7 +62,6 @@ pub(super) fn members_changed(answer: Answer, _tail: Bytes) -> Result<(), Proble
     }
 }
 
-/// Converts the answer to a transfer of leadership.
 pub(super) fn leader_moved(answer: Answer, _tail: Bytes) -> Result<u64, Problem> {
     match answer {
         Answer::LeaderMoved { to } => Ok(to),
@@ -76,7 +69,6 @@ pub(super) fn leader_moved(answer: Answer, _tail: Bytes) -> Result<u64, Problem>
     }
 }
 
-/// Converts the answer to a request for the users and roles.
 pub(super) fn access(answer: Answer, tail: Bytes) -> Result<AccessList, Problem> {
     match answer {
         Answer::Access => decode_head(&tail).map_err(Problem::Head),

@@ -17,8 +17,8 @@ use crate::response::Response;
 /// The pause after a failed renewal.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A guard that renews a lease in the background. When the guard is dropped, the lease ends, and
-/// the store deletes the keys of the lease. [`Client::lease`] creates the guard.
+/// A guard that renews a lease in the background, created by [`Client::lease`]. Dropping the guard revokes the lease and
+/// deletes its keys.
 ///
 /// The guard counts the TTL from the moment at which it sent the last successful renewal. The leader starts counting
 /// later, so the guard reports the lease as lost before the leader expires it. However, a suspended process can
@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub struct Lease {
     id: u64,
     client: Client,
-    /// The time until the lease can expire. The channel closes when the renewals end.
+    /// Countdown to the earliest possible expiry. The channel closes when the renewal task stops.
     end: watch::Receiver<Countdown>,
     renewing: AbortHandle,
     is_released: bool,
@@ -62,7 +62,7 @@ impl Client {
     }
 }
 
-/// Keeps renewing a lease. Returns when the lease has ended, or a renewal has not succeeded in time.
+/// Renews a lease until it is revoked or a renewal fails to complete within the TTL.
 async fn renew(client: Client, id: u64, ends: watch::Sender<Countdown>) {
     loop {
         let current = *ends.borrow();
@@ -98,7 +98,7 @@ async fn renewal(client: &Client, id: u64, current: Countdown) -> Option<Countdo
 }
 
 impl Lease {
-    /// The id of the lease. A [`Put`] with this id adds its key to the lease.
+    /// The lease id. Set it in a [`Put`] to attach the key to the lease.
     #[must_use]
     pub const fn id(&self) -> u64 {
         self.id
@@ -126,9 +126,9 @@ impl Lease {
         self.lost_within(Duration::ZERO).await;
     }
 
-    /// Waits until the lease may end within `margin`, which happens when renewals fail. The caller then has `margin`
-    /// to stop its work. Choose a `margin` well below two thirds of the TTL. The guard can delay a renewal until two
-    /// thirds are left. With a larger margin, this method can return even though all renewals succeed.
+    /// Waits until failed renewals leave the lease within `margin` of expiry, giving the caller that long to stop its
+    /// work. Keep `margin` well below two thirds of the TTL. A renewal may not start until only two thirds remain, so a
+    /// larger margin can trigger even on a healthy lease.
     pub async fn lost_within(&self, margin: Duration) {
         let mut end = self.end.clone();
         loop {
@@ -141,7 +141,7 @@ impl Lease {
         }
     }
 
-    /// Returns the error for an operation after the loss of the lease.
+    /// The error that operations return once the lease is lost.
     pub(crate) const fn error(&self) -> Error {
         Error::NotApplied(Cause::LeaseLost { lease: self.id })
     }
@@ -150,7 +150,7 @@ impl Lease {
         &self.client
     }
 
-    /// Ends the lease, and deletes its keys.
+    /// Revokes the lease and deletes its keys.
     ///
     /// # Errors
     /// See [`Error`]. After an error, the client tries once more in the background. If this also fails, the lease
@@ -168,7 +168,7 @@ impl Lease {
 }
 
 impl Drop for Lease {
-    /// Ends the lease in the background. If the request fails, the lease expires after its TTL.
+    /// Revokes the lease in the background. If the request fails, the lease expires after its TTL.
     fn drop(&mut self) {
         self.renewing.abort();
         if !self.is_released {

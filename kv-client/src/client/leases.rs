@@ -46,7 +46,7 @@ impl Client {
         renewed.value.ok_or(rejected(Outcome::LeaseUnknown { lease }))
     }
 
-    /// Ends a lease now, and deletes its keys at one revision.
+    /// Revokes a lease and deletes its keys in a single revision.
     ///
     /// # Errors
     /// [`Rejection::LeaseUnknown`](crate::Rejection::LeaseUnknown) if the lease has already ended.

@@ -48,10 +48,9 @@ pub struct Lock {
 }
 
 impl Client {
-    /// Waits for a lock and takes it. If this process ends, the lock is free after `ttl`.
-    /// Candidates get the lock in the order in which the store has created their keys. To stop
-    /// waiting, drop the future. A candidate that loses its lease while it waits, for example during an
-    /// outage, queues again with a new key.
+    /// Acquires a lock, waiting in FIFO order (by create revision). If this process dies, the lock is released after
+    /// `ttl`. Drop the future to stop waiting. A candidate that loses its lease while waiting, for example during an
+    /// outage, rejoins the queue with a new key.
     ///
     /// # Errors
     /// See [`Error`].
@@ -118,8 +117,7 @@ impl Client {
                     Error::NotApplied(Cause::LeaseLost { .. })
                     | Error::Rejected(Rejection::LeaseUnknown { .. }),
                 ) if *has_waited.borrow() || attempts < ATTEMPTS => {}
-                // Retrying is safe even if the failed attempt has created its key, because that key is
-                // deleted when the attempt's lease ends.
+                // Retrying is safe: any key left by the failed attempt is deleted along with that attempt's lease.
                 Err(Error::NotApplied(Cause::DeadlinePassed { .. }) | Error::Unknown(_))
                     if *has_waited.borrow() => {}
                 done => return done,
@@ -182,8 +180,7 @@ async fn loss(client: Client, key: Vec<u8>, created: u64, lease: u64) {
     let is_held = |meta: KeyMeta| meta.create_revision == created && meta.lease == lease;
     let mut seen = created;
     loop {
-        // The watch starts after a pause, because it may have to open a connection. A lock that is held only
-        // briefly never pays that cost.
+        // Delay the watch, which may have to open a connection, so that briefly held locks avoid that cost.
         sleep(PAUSE).await;
         let mut watch = client.watch(&key).since(seen + 1);
         while let Ok(update) = watch.next().await {
@@ -191,7 +188,7 @@ async fn loss(client: Client, key: Vec<u8>, created: u64, lease: u64) {
                 return;
             }
         }
-        // The watch has failed, for example after a compaction. A read shows whether the key still exists.
+        // The watch failed, for example after a compaction. Read the key to check that the lock is still held.
         if let Ok(Response { value, revision, .. }) = client.get(&key).await {
             if value.is_none_or(|found| !is_held(found.meta)) {
                 return;
@@ -279,19 +276,18 @@ impl Lock {
         &self.key
     }
 
-    /// The fencing token: the create revision of the key. Each later holder of the lock has a greater token.
-    /// A resource outside of the store can refuse requests with a lower token than the greatest one that it
-    /// has seen. To protect writes to the store itself, use [`fence`](Self::fence) instead. A transaction
-    /// that compares the key's create revision with the token is not safe. A plain put of the key releases
-    /// the lock, but leaves the create revision unchanged.
+    /// The fencing token: the key's create revision, which increases with each new holder. An external resource can
+    /// reject requests whose token is lower than the highest it has seen. For writes to the store itself, use
+    /// [`fence`](Self::fence). Comparing the key's create revision with the token is unsafe, because a plain put releases
+    /// the lock without changing that revision.
     #[must_use]
     pub const fn token(&self) -> u64 {
         self.token
     }
 
-    /// Returns a comparison that holds only while this process holds the lock. It checks that
-    /// [`key`](Self::key) is still attached to the lock's lease. Never attach the key to that lease yourself,
-    /// or the comparison could hold again after the lock is lost.
+    /// Returns a comparison that succeeds only while this process holds the lock. It checks that [`key`](Self::key) is
+    /// still attached to the lock's lease. Never reattach the key yourself, or the comparison could succeed after the
+    /// lock is lost.
     #[must_use]
     pub fn fence(&self) -> Comparison<'_> {
         Comparison::equal(&self.key, Target::Lease(self.lease.id()))

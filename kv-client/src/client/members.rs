@@ -7,10 +7,9 @@ use crate::error::{Cause, Error, Problem};
 use crate::protocol::{Body, ChangeRefusal, MemberChange, MoveRefusal, Refusal};
 
 impl Client {
-    /// Changes the members. Either all of `changes` take effect, or none. Waits until the change is
-    /// complete, and returns the index of its first log entry. Returns `None` if an earlier
-    /// attempt, whose reply was lost, has already made the change. The call does not wait for
-    /// automatic promotion: a promotable learner becomes a voter later, when it has caught up.
+    /// Applies `changes` to the membership atomically, waits for completion, and returns the index of the change's first
+    /// log entry. Returns `None` if an earlier attempt succeeded but its reply was lost. Does not wait for automatic
+    /// promotion: a promotable learner becomes a voter later, once it catches up.
     ///
     /// With `force`, the leader makes the change even if it cannot reach a majority of the new voters.
     ///
@@ -65,7 +64,7 @@ impl Client {
     }
 }
 
-/// Returns the refusal if a node has refused the request permanently.
+/// Extracts the node's refusal from `error`, if any.
 fn refusal(error: &Error) -> Option<&Refusal> {
     let (Error::NotApplied(Cause::Refused(refused)) | Error::Unknown(Cause::Refused(refused))) = error else {
         return None;

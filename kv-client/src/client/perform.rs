@@ -22,21 +22,20 @@ use crate::routing::node::Node;
 /// The time that a caller waits for one node before it also tries the next node.
 pub(super) const HEDGE_DELAY: Duration = Duration::from_millis(100);
 
-/// From this size up, asking who leads is cheaper than uploading a write to the wrong node.
+/// For writes this large, checking who the leader is costs less than uploading to the wrong node.
 const LARGE_WRITE_BYTES: usize = 64 * 1024;
 
 /// One attempt of a call.
 struct Attempt {
     node: Arc<Node>,
-    /// Whether `node` serves the client's other requests. Otherwise, the node is only a guess.
+    /// True if `node` is already serving this client's requests, false if the leader search is only trying it.
     is_known: bool,
     limit: Deadline,
     began: Instant,
 }
 
 impl Client {
-    /// Sends a request to one node after the other until a node serves it. `view` builds the result
-    /// from the answer and the reply's tail (its raw payload).
+    /// Tries nodes in turn until one serves the request. `view` decodes the response and its tail (the raw payload).
     ///
     /// Most calls find an open connection, and succeed at once. The futures of all other paths are boxed, so
     /// that they do not enlarge the future of every call.
@@ -70,14 +69,14 @@ impl Client {
                 }
                 Err(failed) => failed,
             };
-            // If a forwarded request is refused, only its user's login is invalid, so the connection is kept.
+            // An authentication error on a forwarded request concerns the original user, not this connection.
             if attempts.user.is_none() {
                 connection.check_login(&failed);
             }
             drop(connection);
             if self.is_bulk && !has_stalled(&failed.problem, &timeouts) {
-                // Transfer time does not count against the retry deadline. Each attempt still does, so retries are
-                // bounded.
+                // Extend the deadline to exclude transfer time. Each attempt is still charged up to `attempt_timeout`, so
+                // retries remain bounded.
                 attempts.limit.ends_at += attempt.began.elapsed().saturating_sub(attempts.attempt_timeout);
             }
             Box::pin(self.prepare_retry(attempts, body, &attempt, failed)).await?;
@@ -93,8 +92,8 @@ impl Client {
         connection: &Connection,
     ) -> Timeouts {
         let is_proposal = matches!(body, Body::Write { .. }) && !attempts.is_read_only;
-        // A follower without a leader holds a forwarded write until it times out, so that timeout starts short.
-        // A large write is too costly to repeat, so the driver checks the follower's leader instead.
+        // A leaderless follower blocks a forwarded write until it times out, so start with a short timeout. Large writes
+        // are too costly to resend, so for those the driver polls the follower for leader changes instead.
         let is_short = connection.forwards() && (attempts.once || payload_bytes < LARGE_WRITE_BYTES);
         let may_wait = !is_short || attempts.is_commit_slow || self.stays(attempts, body);
         Timeouts {
@@ -106,7 +105,7 @@ impl Client {
         }
     }
 
-    /// Starts an attempt at the node that serves the client's requests, if its connection is open.
+    /// Fast path: starts an attempt on the node that is currently serving requests, if its connection is open.
     fn known_node(&self, attempts: &mut Attempts) -> Option<(Attempt, Arc<Connection>)> {
         let began = Instant::now();
         let (node, connection) =
@@ -114,7 +113,7 @@ impl Client {
         Some((Attempt { node, is_known: true, limit: attempts.attempt(began), began }, connection))
     }
 
-    /// Handles a failed attempt. Returns the error of the call if the client must not try again.
+    /// Handles a failed attempt. Returns an error if the call must not be retried.
     async fn prepare_retry(
         &self,
         attempts: &mut Attempts,
@@ -138,7 +137,7 @@ impl Client {
             }
             return Err(attempts.refused(failure));
         }
-        // An extended attempt can last until the end of the call.
+        // The attempt may have been extended up to the call's deadline. If that has passed, use it as the limit.
         let limit = if attempts.limit.is_over() { attempts.limit } else { *limit };
         let error = attempts.failed(&failure, limit).then(|| self.overdue(attempts));
         if error.is_none() && attempts.maybe_applied && (attempts.once || !may_be_repeated(body)) {
@@ -171,8 +170,7 @@ impl Client {
             let connected = tokio::select! {
                 biased;
                 connected = self.connect(&node, limit) => connected,
-                // Another caller has found a node that serves requests, so this caller uses that
-                // node.
+                // Another caller found a working node, so switch to it.
                 () = self.cluster.found(&attempts.round), if !is_known => continue,
                 // Connecting is slow, so the caller tries the next node. The slow attempt continues
                 // in the background, and a later search round can use its connection.
@@ -200,9 +198,9 @@ impl Client {
     /// Whether one attempt may use the whole timeout of the call, instead of `attempt_timeout`. Returns true for a
     /// write that cannot be retried, because giving up early would leave its result unknown.
     ///
-    /// The exception is `endpoints_only`, where followers forward writes. A follower without a leader holds
-    /// the write until the attempt times out, and then answers "not applied". So the attempt must be short,
-    /// to leave time for another endpoint. With a single endpoint, no write gains from a short attempt.
+    /// With `endpoints_only`, followers forward writes, and a leaderless follower blocks until the attempt times out
+    /// before responding "not applied". In that mode, attempts stay short to leave time for another endpoint. If there is
+    /// only one endpoint, every write uses the whole timeout.
     fn stays(&self, attempts: &Attempts, body: &Body) -> bool {
         if self.cluster.options().endpoints_only {
             return attempts.is_write(body) && self.cluster.has_one_endpoint();
@@ -282,7 +280,7 @@ async fn unless_follower(connection: Arc<Connection>, limit: Deadline) -> Result
     }
 }
 
-/// Whether an attempt failed after exhausting its transfer allowance.
+/// Whether an attempt timed out even though its deadline could be extended for the transfer.
 const fn has_stalled(problem: &Problem, timeouts: &Timeouts) -> bool {
     matches!(problem, Problem::NoReply(_)) || (timeouts.awaits_commit && problem.is_timeout())
 }
@@ -319,8 +317,8 @@ pub(super) const fn is_final(problem: &Problem) -> bool {
     }
 }
 
-/// Whether the client keeps using the node after this final refusal. Otherwise, each refused request would wait
-/// for its own round of the search. Other refusals can come from the outdated state of an isolated node.
+/// Whether this non-retryable error ends the leader search, so that requests failing with it do not each wait for a new
+/// search round. Other errors do not qualify, because they may come from a partitioned node with stale state.
 const fn ends_search(problem: &Problem) -> bool {
     matches!(
         problem,

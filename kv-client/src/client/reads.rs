@@ -78,8 +78,7 @@ impl Client {
         self.range(query).await?.try_map(|page| Ok(page.total))
     }
 
-    /// Sets the revision of the query to the one in [`ReadOptions`], unless the query already has a
-    /// revision.
+    /// Defaults the query's revision to the one in [`ReadOptions`].
     const fn pinned(&self, mut query: RangeQuery) -> RangeQuery {
         if query.revision == 0 {
             query.revision = self.reading.revision;

@@ -1,8 +1,7 @@
 //! Reaches the leader through a follower when its client address is unreachable, for example behind a port-forward.
 //!
-//! A relay is a second connection to the follower, on which the follower forwards requests. The client changes
-//! to a relay only after a redirect. A redirect means that the attempt had no effect, so the change applies no
-//! write twice.
+//! A *relay* is a second connection to the follower, whose requests the follower forwards to the leader. The client
+//! switches to a relay only after a redirect. A redirected attempt had no effect, so switching cannot duplicate a write.
 //!
 //! A follower may still name a leader that just stopped, and a write forwarded there can have an unknown outcome. The
 //! client therefore uses a relay only after a linearizable read through the follower succeeds.
@@ -17,14 +16,14 @@ use crate::connection::deadline::Deadline;
 use crate::protocol::{Body, Leader, NodeStatus};
 use crate::routing::node::Node;
 
-/// The time that the client waits for a connection to the leader before it tries a relay, beyond its round trips.
+/// How long to wait for a direct connection to the leader before trying a relay, excluding round-trip time.
 const DIRECT_WITHIN: Duration = Duration::from_millis(300);
 
-/// The least time that a follower gets to confirm its leader. A long deadline raises it to a fifth of the deadline,
-/// which leaves time for other nodes if this follower is partitioned.
+/// Minimum timeout for confirming that a follower can reach its leader. The timeout is otherwise a fifth of the call's
+/// deadline, which leaves time for other nodes if this follower is partitioned.
 const MIN_CONFIRM_TIME: Duration = Duration::from_secs(1);
 
-/// The round trips of a request on a new connection: TCP, TLS, the handshake and the request.
+/// Round trips needed for the first request on a connection: TCP, TLS, the handshake and the request itself.
 const FIRST_REQUEST_ROUND_TRIPS: u32 = 4;
 
 impl Client {
@@ -52,7 +51,7 @@ impl Client {
         let time = MIN_CONFIRM_TIME.max(limit.length / 5) + FIRST_REQUEST_ROUND_TRIPS * round_trip;
         let confirmed = timeout_at(limit.ends_at, self.confirm(&relay, time)).await;
         let working_leader = confirmed.ok().flatten().and_then(|status| status.leader_id);
-        // A slow connection to the leader can have opened meanwhile.
+        // Recheck the direct connection, which may have opened in the meantime.
         if working_leader != Some(format!("{:016x}", leader.id)) || direct.has_id(leader.id) {
             return direct;
         }
@@ -62,7 +61,7 @@ impl Client {
 
     /// Sends a linearizable read to `node`, and then requests its status. Each request takes at most `time`.
     async fn confirm(&self, node: &Arc<Node>, time: Duration) -> Option<NodeStatus> {
-        // Each user may read its own roles, whereas a read of a key needs a permission.
+        // Use `Access` as the read: any user may list their own roles, whereas reading a key requires a permission.
         self.send(node, &Body::Access, Deadline::of(time)).await.ok()?;
         let response = self.send(node, &Body::Status, Deadline::of(time)).await.ok()?;
         let (answer, tail) = response.value;

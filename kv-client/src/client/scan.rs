@@ -18,7 +18,7 @@ use crate::response::ReadOptions;
 pub struct Scan {
     client: Client,
     query: RangeQuery,
-    /// The read options, if the pages may show different revisions.
+    /// The read options for a scan that is not pinned to one revision. `None` for a pinned scan.
     unpinned: Option<ReadOptions>,
     more: bool,
     records: vec::IntoIter<Record>,
@@ -29,7 +29,7 @@ impl Scan {
         Self { client, query, unpinned: None, more: true, records: Vec::new().into_iter() }
     }
 
-    /// Creates a scan whose pages each show the newest revision, so that a compaction cannot fail it.
+    /// Creates a scan that reads each page at the latest revision, so it is unaffected by compaction.
     pub(crate) fn unpinned(client: Client, query: RangeQuery, options: ReadOptions) -> Self {
         Self { unpinned: Some(options), ..Self::of(client.with_reads(options), query) }
     }

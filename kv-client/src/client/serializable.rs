@@ -1,4 +1,4 @@
-//! Serializable reads, which one endpoint answers from its own state.
+//! Serializable reads, which are served from one endpoint's local state.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -67,8 +67,8 @@ impl Client {
         Err(attempts.overdue(None))
     }
 
-    /// Connects at once, but sends the read only when it holds `turn`. Keeps the turn while the response can be
-    /// in transit, because a second response would compete with it for the same downlink.
+    /// Connects immediately, but sends the read only after locking `turn`. The lock is held while the response may be in
+    /// transit, so that a hedged read does not compete with it for bandwidth.
     async fn ask_in_turn(
         &self,
         node: &Arc<Node>,
@@ -79,7 +79,7 @@ impl Client {
         let connection = self.connect(node, limit).await?;
         let turn = turn.lock().await;
         if self.is_bulk {
-            // Throughput matters more than latency here, so only a failure passes the turn on.
+            // Bulk transfers favor throughput over latency, so hold the lock until the read completes or fails.
             return connection.query(body, Timeouts::extensible(Deadline::of(limit.length))).await;
         }
         let mut response = pin!(connection.query(body, Timeouts::fixed(limit)));

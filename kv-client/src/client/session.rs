@@ -1,5 +1,4 @@
-//! The client's state of a session. With a session, the store applies each write exactly once.
-//! `[Ongaro §6.3]`
+//! Client-side session state, which provides exactly-once writes. `[Ongaro §6.3]`
 //!
 //! Invariant (window): The sequence numbers in use fit into a sliding window of fixed size, which starts at
 //! the oldest write in flight. The server refuses writes outside of this window. The client delays a new
@@ -28,8 +27,7 @@ pub(super) struct Session {
 #[derive(Debug, Default)]
 struct Window {
     lowest: u64,
-    /// Whether each write in the window has ended, in the order of the sequence numbers. The first
-    /// write in the window is always in flight.
+    /// A completion flag for each write in the window, in sequence order. The first write is always in flight.
     ended: VecDeque<bool>,
 }
 
@@ -98,7 +96,7 @@ impl Window {
         (self.lowest + self.ended.len() as u64 - 1, self.lowest)
     }
 
-    /// Ends a write. Returns whether the lowest number in flight has changed.
+    /// Marks a write as finished. Returns whether the window advanced.
     fn end(&mut self, sequence: u64) -> bool {
         let before = self.lowest;
         let at = usize::try_from(sequence - self.lowest).expect("a window fits memory");

@@ -1,5 +1,5 @@
-//! The session of a client. The first write opens a session. If the cluster has removed the
-//! session, the next write opens a new session. [`Client::close`] closes the session.
+//! Session lifecycle. The first write opens a session, and [`Client::close`] closes it. If the cluster evicts the
+//! session, the next write opens a new one.
 
 use std::mem;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,7 +15,7 @@ use crate::protocol::Body;
 use crate::response::Response;
 use crate::routing::attempts::Attempts;
 
-/// The request of a write without a session.
+/// The request body for a write outside a session.
 const UNTAGGED: Body = Body::Write { tag: None };
 
 /// The current session of a client.
@@ -32,8 +32,7 @@ enum SessionState {
     #[default]
     None,
     Open(Arc<Session>),
-    /// The client is closed and accepts no writes. The field contains the session until the store
-    /// has closed it.
+    /// The client is closed and rejects writes. Holds the session until `CloseSession` succeeds.
     Closed(Option<Arc<Session>>),
 }
 
@@ -83,7 +82,7 @@ impl Client {
         self.write_encoded(command, encode(command))
     }
 
-    /// Like [`write`](Self::write), with the result of encoding the command.
+    /// Like [`write`](Self::write), for a command that the caller has already encoded.
     pub(super) async fn write_encoded(
         &self,
         command: &Command<'_>,
@@ -98,8 +97,8 @@ impl Client {
             return self.perform(&mut attempts, &UNTAGGED, &bytes, decode::outcome).await;
         }
         loop {
-            // Most writes can begin without waiting. The future of `begin_write` is boxed, so that it does
-            // not enlarge the future of every write. The separate binding keeps its temporaries out of that future.
+            // Most writes start without waiting, so box the slow path to keep this future small. Binding `begun`
+            // separately also keeps its temporaries out of the future.
             let begun = self.sessions.open()?.and_then(Session::try_begin);
             let write = match begun {
                 Some(write) => write,
@@ -124,13 +123,13 @@ impl Client {
         }
     }
 
-    /// Waits until the client has a session with room for another write, and begins that write.
+    /// Waits for a session and a free slot in its window, then starts a write.
     async fn begin_write(&self, attempts: &Attempts) -> Result<SessionWrite, Error> {
         let session = self.session(attempts).await?;
         timeout_at(attempts.limit.ends_at, session.begin()).await.map_err(|_elapsed| self.overdue(attempts))
     }
 
-    /// Returns the current session. If there is no session, opens a new session.
+    /// Returns the current session, opening one if needed.
     async fn session(&self, write: &Attempts) -> Result<Arc<Session>, Error> {
         if let Some(session) = self.sessions.open()? {
             return Ok(session);

@@ -1,4 +1,4 @@
-//! Watches, which return the changes of keys.
+//! Watches, which stream key changes.
 
 pub(super) mod poll;
 
@@ -14,7 +14,7 @@ use crate::error::{Cause, Error, Problem};
 use crate::protocol::{Answer, WatchQuery};
 use crate::response::{Response, Versioned};
 
-/// The changes of the watched keys at one revision.
+/// The changes to the watched keys in one revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Update {
     /// The revision.
@@ -23,7 +23,7 @@ pub struct Update {
     pub changes: Vec<Change>,
 }
 
-/// The change of a key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     /// The key.
@@ -48,7 +48,7 @@ pub struct Watch {
     query: WatchQuery,
     /// Complete updates that `next` has not returned yet.
     ready: VecDeque<Update>,
-    /// An incomplete update. The remaining changes of its revision arrive in later answers.
+    /// A partially received update, to be completed by later responses.
     begun: Option<Update>,
     reports_progress: bool,
 }
@@ -80,14 +80,14 @@ impl Watch {
         self
     }
 
-    /// Makes the watch leave out deletions.
+    /// Filters out deletions.
     #[must_use]
     pub const fn only_puts(mut self) -> Self {
         self.query.skip_deletes = true;
         self
     }
 
-    /// Makes the watch leave out changes that set a key.
+    /// Filters out puts.
     #[must_use]
     pub const fn only_deletes(mut self) -> Self {
         self.query.skip_puts = true;
@@ -119,8 +119,8 @@ impl Watch {
         Box::pin(try_unfold(self, |mut watch| async { Ok(Some((watch.next().await?, watch))) }))
     }
 
-    /// Waits for the next revision that changes a watched key. `next` has no timeout, and also waits while the client
-    /// can reach no node. The call can be cancelled without losing changes.
+    /// Waits for the next revision that changes a watched key. There is no timeout, even if all nodes are unreachable.
+    /// This method is cancel-safe.
     ///
     /// # Errors
     /// [`Refusal::Compacted`](crate::protocol::Refusal::Compacted) in [`Cause::Refused`]: the
@@ -146,8 +146,8 @@ impl Watch {
         next.unwrap_or(self.query.revision).saturating_sub(1)
     }
 
-    /// Like [`next`](Self::next), but returns `None` instead of waiting once the watch has passed `revision`, which the
-    /// store must have reached. With `needs_lowest_key`, it takes some seconds longer, and never misses the key `\0`.
+    /// Like [`next`](Self::next), but returns `None` once the watch has caught up to `revision`, which must already
+    /// exist. A change to the key `\0` may be missed unless `needs_lowest_key` is set, which adds a few seconds.
     ///
     /// # Errors
     /// See [`next`](Self::next).
@@ -159,8 +159,8 @@ impl Watch {
     ) -> Result<Option<Update>, Error> {
         const LOWEST_KEY: [u8; 1] = [0];
         while self.ready.is_empty() && self.seen() < revision {
-            // A node responds immediately to a query that resumes within a revision. This query skips only the lowest
-            // key.
+            // Avoid the long poll: a node responds immediately to a query that resumes mid-revision, so resume after the
+            // lowest possible key. No other key is skipped.
             if self.query.after.is_empty() && !needs_lowest_key {
                 self.query.after = LOWEST_KEY.to_vec();
             }
@@ -169,8 +169,7 @@ impl Watch {
         Ok(self.ready.pop_front())
     }
 
-    /// Requests changes once, and waits for the answer, which can be empty. Queues the received
-    /// changes for [`next`](Self::next).
+    /// Sends one watch request and queues any changes in the response for [`next`](Self::next).
     pub(crate) async fn poll(&mut self) -> Result<(), Error> {
         let Response { value: (answer, tail), .. } = self.watcher.ask(&self.query).await?;
         let unexpected = || Problem::Unexpected { expected: "changes" };
@@ -209,7 +208,6 @@ impl Watch {
     }
 }
 
-/// Returns the error for an answer that does not match the request.
 const fn invalid(problem: Problem) -> Error {
     Error::NotApplied(Cause::InvalidAnswer(problem))
 }

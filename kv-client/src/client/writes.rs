@@ -34,8 +34,8 @@ impl Client {
         results(&command, self.write(&command).await?)
     }
 
-    /// Like [`transaction`](Self::transaction), with the limits and rules of a
-    /// [wide transaction](Transaction::encode_wide) where it needs them.
+    /// Like [`transaction`](Self::transaction), but falls back to a [wide transaction](Transaction::encode_wide), which
+    /// has higher limits and etcd's semantics, when needed.
     ///
     /// # Errors
     /// See [`transaction`](Self::transaction). A cluster before version 3 refuses a wide transaction.
@@ -45,7 +45,7 @@ impl Client {
     ) -> Result<Response<TransactionResult>, Error> {
         let (command, mut bytes) = (Command::Transaction(transaction), Vec::new());
         let encoded = match &command {
-            // The length of the copied values is unknown here, and can exceed the plain limit.
+            // The size of the copied values is unknown here and may exceed `MAX_COPIED_BYTES`, so always encode as wide.
             Command::Transaction(transaction) if command.copies_values() => {
                 transaction.encode_wide(&mut bytes)
             }

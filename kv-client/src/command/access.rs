@@ -34,7 +34,7 @@ impl UserId {
     pub const CLUSTER: Self = Self(u64::MAX);
 }
 
-/// A secret text. Debug output never contains it.
+/// A secret string, redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret(pub String);
 
@@ -44,7 +44,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// The hash of a password, in the log and in snapshots. Debug output never contains it.
+/// A password hash, as stored in the log and in snapshots. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordHash {
     /// The number of iterations of PBKDF2 with HMAC-SHA-256.
@@ -61,7 +61,7 @@ impl fmt::Debug for PasswordHash {
     }
 }
 
-/// The permission to use the keys of a range.
+/// Read or write access to a key range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permission {
     /// The first key of the range.
@@ -112,14 +112,14 @@ pub enum AccessChange<P = Secret> {
         /// The name of the user.
         name: String,
     },
-    /// Gives a role to a user.
+    /// Grants a role to a user.
     GrantRole {
         /// The name of the user.
         user: String,
         /// The name of the role.
         role: String,
     },
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     RevokeRole {
         /// The name of the user.
         user: String,
@@ -224,7 +224,7 @@ pub struct AccessList {
     pub roles: Vec<(String, Vec<Permission>)>,
 }
 
-/// The reason why a user may not do something, or why the users and roles cannot be changed.
+/// An authentication or authorization failure, or an invalid change to users and roles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AccessError {
@@ -237,7 +237,7 @@ pub enum AccessError {
     /// The name or the password is wrong.
     #[error("the user name or the password is wrong")]
     WrongPassword,
-    /// No role of the user permits the request.
+    /// None of the user's roles permits the request.
     #[error("no role of the user permits this request")]
     Denied,
     /// A user with this name already exists.

@@ -30,14 +30,14 @@ const INCREMENT: u8 = 4;
 const READ: u8 = 5;
 const NESTED: u8 = 6;
 
-/// A flag of puts and deletes: the result contains the previous values.
+/// Put and delete flag: return the previous values.
 const PREVIOUS: u8 = 1;
-/// A flag of puts: the key keeps its value, and the encoding omits the field `value`.
+/// Put flag: keep the current value. The `value` field is omitted.
 const KEEP_VALUE: u8 = 2;
-/// A flag of puts: the key keeps its lease, and the encoding omits the field `lease`.
+/// Put flag: keep the current lease. The `lease` field is omitted.
 const KEEP_LEASE: u8 = 4;
-/// A flag of puts: the key gets the lease in the field `lease`. If neither this flag nor
-/// [`KEEP_LEASE`] is set, the key gets no lease, and the field is missing.
+/// Put flag: attach the key to the lease in the `lease` field. Without this flag or [`KEEP_LEASE`], the field is omitted
+/// and the key is stored without a lease.
 const WITH_LEASE: u8 = 8;
 
 impl<'a> Command<'a> {
@@ -129,8 +129,8 @@ impl<'a> Command<'a> {
         Ok(command)
     }
 
-    /// Like [`encode`](Self::encode), but a transaction that `encode` refuses becomes a
-    /// [wide transaction](Transaction::encode_wide).
+    /// Like [`encode`](Self::encode), but falls back to a [wide transaction](Transaction::encode_wide) if the normal
+    /// encoding fails.
     ///
     /// # Errors
     /// [`CommandError::Limit`]: the command exceeds a limit. After an error, `out` is unchanged.
@@ -162,7 +162,7 @@ impl<'a> Command<'a> {
     /// Like [`validate`](Self::validate), but also accepts a wide transaction within `limits`.
     ///
     /// # Errors
-    /// The reason to refuse the request.
+    /// Fails if the command is invalid, in which case the server must reject the request.
     #[inline]
     pub fn validate_wide(bytes: &'a [u8], limits: &Limits) -> Result<Self, CommandError> {
         let [VERSION, WIDE, body @ ..] = bytes else { return Self::validate(bytes) };
@@ -229,11 +229,11 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Parses a command of a client and checks its limits. Refuses commands that only a leader
-    /// proposes. A server calls this method before it proposes the command.
+    /// Parses a client's command, checks its limits and rejects leader-only commands. The server calls this before
+    /// proposing the command.
     ///
     /// # Errors
-    /// The reason to refuse the request.
+    /// Fails if the command is invalid, in which case the server must reject the request.
     pub fn validate(bytes: &'a [u8]) -> Result<Self, CommandError> {
         let command = Self::parse_unchecked(bytes)?;
         if let [_, kind @ (EXPIRE_LEASES | SET_DEADLINES | END_SESSIONS | CHANGE_ACCESS), ..] = *bytes {
@@ -283,8 +283,8 @@ impl<'a> Command<'a> {
 impl<'a> Transaction<'a> {
     /// Appends the transaction to `out` as a *wide transaction*, which needs cluster version 3.
     ///
-    /// Such a command has the rules of etcd: the [higher limits](Limits::WIDE), any number of ranges, and several
-    /// changes of one key. Of several errors, those of puts come first.
+    /// A wide transaction follows etcd's rules: it has [higher limits](Limits::WIDE), may use any number of ranges, and
+    /// may change a key more than once. If several operations fail, an error from a put takes precedence.
     ///
     /// # Errors
     /// [`CommandError::Limit`]: the transaction exceeds a limit. After an error, `out` is unchanged.
@@ -357,7 +357,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Parses an operation of a transaction at this depth.
+    /// Parses one operation. `depth` is the nesting depth of the enclosing transaction.
     fn parse(reader: &mut Fields<'a>, depth: usize) -> Result<Self, CommandError> {
         Ok(match reader.u8(Field::Operation)? {
             PUT => Self::Put(Put::parse(reader)?),

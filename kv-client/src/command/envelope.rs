@@ -4,9 +4,9 @@
 //! version u8 = 1 | flags u8 = 0 | session u64 | sequence u64 | distance u16 | user u64
 //! | cluster time u64 (µs)
 //! ```
-//! All numbers are little-endian. `distance` is `sequence` minus the tag's `lowest_unacknowledged`. Without a
-//! session, `session`, `sequence` and `distance` are 0. This type has no flags. The server adds one
-//! from cluster version 2 on.
+//! All numbers are little-endian. `distance` is `sequence` minus the tag's `lowest_unacknowledged`. Without a session,
+//! `session`, `sequence` and `distance` are 0. `Envelope` only reads and writes `flags = 0`; the server handles the flag
+//! introduced in cluster version 2 itself.
 
 use serde::{Deserialize, Serialize};
 
@@ -54,7 +54,7 @@ pub struct Envelope {
     /// The session and the sequence number of the request. Without a tag, the store cannot detect
     /// duplicates: a command that is in the log twice is applied twice.
     pub tag: Option<SessionTag>,
-    /// The user who has sent the request.
+    /// The user who sent the request.
     pub user: UserId,
     /// The cluster time in microseconds when the leader proposed the entry. The cluster time is the
     /// replicated clock by which sessions and leases expire. The store uses the highest timestamp of all

@@ -1,4 +1,4 @@
-//! Errors of commands and envelopes.
+//! Errors from parsing and validating commands and envelopes.
 
 use std::fmt;
 
@@ -46,7 +46,7 @@ pub enum Field {
     Start,
     /// The end of a range.
     End,
-    /// The query of a read. Its limit is the number of keys that the reads and comparisons of a write visit.
+    /// A read's query. In a limit error, the number of keys scanned by a write transaction's reads and comparisons.
     Query,
     /// The target revision of `Compact` or `SkipRevisions`.
     Revision,
@@ -110,7 +110,7 @@ impl fmt::Display for Field {
     }
 }
 
-/// The reason why bytes are not a valid command.
+/// Why a command is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum CommandError {
@@ -123,14 +123,14 @@ pub enum CommandError {
         /// The unknown value.
         found: u8,
     },
-    /// The bytes end inside a field.
-    #[error("the command ends inside its {field}")]
+    /// The input is truncated in the middle of a field.
+    #[error("the command is truncated in its {field} field")]
     Truncated {
         /// The incomplete field.
         field: Field,
     },
-    /// The bytes continue after the last field.
-    #[error("{found} bytes after the end of the command (expected none)")]
+    /// Extra bytes follow the last field.
+    #[error("{found} unexpected bytes after the end of the command")]
     TrailingBytes {
         /// The number of additional bytes.
         found: u64,
@@ -139,7 +139,7 @@ pub enum CommandError {
     #[error("the query of a read cannot be decoded")]
     Query,
     /// A transaction changes a key twice.
-    #[error("the transaction changes key \"{key}\" twice (expected at most one change of each key)")]
+    #[error("the transaction changes key \"{key}\" twice, but each key may be changed only once")]
     ChangedTwice {
         /// The key, with escapes for bytes that are not printable.
         key: String,
@@ -198,8 +198,8 @@ const fn unit(field: Field) -> &'static str {
     }
 }
 
-/// Names the limited quantity. The limit on visited keys reuses `Field::Query`, because released clients cannot
-/// decode a new variant.
+/// Returns the name to show in a limit error. The limit on visited keys reuses `Field::Query`, because released clients
+/// cannot decode a new variant.
 fn limited(field: &Field) -> &dyn fmt::Display {
     if *field == Field::Query { &"number of visited keys in a transaction that writes" } else { field }
 }

@@ -7,7 +7,7 @@ use crate::layout::Reader;
 /// A reader whose errors contain the field that could not be read.
 pub(super) struct Fields<'a>(pub(super) Reader<'a>, pub(super) Width);
 
-/// The kind of an encoded transaction.
+/// Whether the transaction uses the normal encoding or that of `Transaction::encode_wide`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Width {
     Plain,
@@ -22,8 +22,8 @@ impl<'a> Fields<'a> {
         self.0.u8().ok_or(CommandError::Truncated { field })
     }
 
-    /// Reads the length of a list. The parts of a wide transaction are limited here, because each needs much more
-    /// memory after parsing than in the command.
+    /// Reads a list length. For a wide transaction, also enforces the limit on comparisons and operations up front,
+    /// because they take far more memory once parsed.
     pub(super) fn count(&mut self) -> Result<u16, CommandError> {
         let count = self.0.u16().ok_or(CommandError::Truncated { field: Field::Operations })?;
         if let Width::Wide { parts } = &mut self.1 {

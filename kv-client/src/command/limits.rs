@@ -20,7 +20,7 @@ pub struct Limits {
     pub operations: usize,
     /// The depth of nested transactions.
     pub depth: usize,
-    /// The length of the key after which a page or a watch continues.
+    /// The length of the `after` key, from which a page or watch resumes.
     after_bytes: usize,
 }
 
@@ -35,7 +35,7 @@ impl Limits {
         after_bytes: MAX_KEY_BYTES,
     };
 
-    /// The limits of reads and watches in the native protocol, which can continue after a long key.
+    /// Limits for native reads and watches. The `after` key may be as long as any key in a wide transaction.
     pub const READS: Self = Self { after_bytes: Self::WIDE.key_bytes, ..Self::PLAIN };
 
     /// The limits of a [wide transaction](Transaction::encode_wide). A node accepts values above
@@ -61,7 +61,7 @@ impl Limits {
         }
     }
 
-    /// Checks the bounds of a range, and the key after which a page or a watch continues.
+    /// Checks the lengths of the range bounds and of the `after` key, from which a page or watch resumes.
     ///
     /// # Errors
     /// [`CommandError::Limit`]: the server must refuse the request.
@@ -77,7 +77,7 @@ impl Limits {
         limit(Field::Operations, self.check_fields(transaction, 1)?, 0, self.operations)
     }
 
-    /// Returns the number of comparisons and operations.
+    /// Checks the nesting depth and all key and value lengths. Returns the number of comparisons and operations.
     fn check_fields(&self, transaction: &Transaction<'_>, depth: usize) -> Result<usize, CommandError> {
         limit(Field::Depth, depth, 1, self.depth)?;
         let Transaction { compare, then, or_else } = transaction;

@@ -29,9 +29,9 @@ pub enum Outcome {
     Ran {
         /// Whether all comparisons held.
         succeeded: bool,
-        /// Whether the results are missing. The reply to a retry lacks the results if they were too long for the
-        /// session's reply cache. A transaction that only reads, and any transaction in cluster version 1, also
-        /// lacks results that are longer than [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES).
+        /// Whether the results were omitted. This happens on a retry if they were too large for the session's reply
+        /// cache. Results above [`MAX_RESULT_BYTES`](super::MAX_RESULT_BYTES) are also omitted for read-only
+        /// transactions, and for all transactions in cluster version 1.
         dropped: bool,
     },
     /// Code 2: a session was opened.

@@ -17,9 +17,9 @@ pub struct Properties<'a> {
     pub returns_values: bool,
     /// Whether the new value contains the existing one.
     pub copies_value: bool,
-    /// The bytes of a value that the operation contains.
+    /// The value carried by the operation, or empty if there is none.
     pub value: &'a [u8],
-    /// The lease to which the operation attaches its key, with 0 for no lease. `None` if the lease stays.
+    /// The lease to attach the key to (0 for no lease), or `None` to leave the lease unchanged.
     pub lease: Option<u64>,
     /// The lowest cluster version that allows the operation.
     pub version: u32,
@@ -102,7 +102,7 @@ impl Query {
 }
 
 impl<'a> Transaction<'a> {
-    /// Whether `wanted` is true for an operation of the transaction or of a nested one.
+    /// Whether any operation, including those in nested transactions, satisfies `wanted`.
     #[doc(hidden)]
     pub fn any(&self, wanted: &impl Fn(&Operation<'_>) -> bool) -> bool {
         self.then.iter().chain(&self.or_else).any(|operation| match operation {
@@ -111,7 +111,7 @@ impl<'a> Transaction<'a> {
         })
     }
 
-    /// Whether an operation has a property.
+    /// Whether any operation satisfies `property`.
     fn has(&self, property: impl Fn(Properties<'_>) -> bool) -> bool {
         self.any(&|operation| operation.properties().is_some_and(&property))
     }
@@ -127,7 +127,8 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Returns the highest of `version` and the versions that the operations need. A `const fn` has no iterators.
+/// Returns the cluster version that `operations` require, but at least `version`. Loops by hand because a `const fn`
+/// cannot use iterators.
 const fn version_of(mut operations: &[Operation<'_>], mut version: u32) -> u32 {
     while let [operation, rest @ ..] = operations {
         let needed = match operation {
@@ -143,8 +144,7 @@ const fn version_of(mut operations: &[Operation<'_>], mut version: u32) -> u32 {
 }
 
 impl<'a> Command<'a> {
-    /// Whether the command can make the store larger. If disks are full, the cluster refuses
-    /// commands that can make the store larger, and applies all other commands.
+    /// Whether the command can grow the store. Only these commands are rejected when disks are full.
     #[must_use]
     pub fn needs_room(&self) -> bool {
         match self {

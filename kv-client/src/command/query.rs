@@ -90,8 +90,7 @@ pub enum SortBy {
     Value,
 }
 
-/// Bounds for the revisions of keys. All bounds are inclusive. The value 0 means that a revision
-/// has no bound on that side.
+/// Inclusive bounds on key revisions. 0 means unbounded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionBounds {
     /// The lowest `mod_revision`.

@@ -16,7 +16,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Creates a record whose key and value are parts of `bytes`, and share its memory.
+    /// Creates a record whose key and value are zero-copy slices of `bytes`.
     pub(crate) fn of(pair: KeyValue<'_>, bytes: &Bytes) -> Self {
         Self { key: bytes.slice_ref(pair.key), value: bytes.slice_ref(pair.value), meta: pair.meta }
     }
@@ -31,7 +31,6 @@ pub struct Page {
     /// Whether the range contains more keys after this page. A page without records is always the
     /// last page.
     pub more: bool,
-    /// The number of all keys from the start of the page to the end of the range. The value is 0 if
-    /// the query does not request this number.
+    /// The number of keys from the start of the page to the end of the range, or 0 if not requested.
     pub total: u64,
 }

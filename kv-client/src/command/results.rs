@@ -144,9 +144,9 @@ fn read_many(reader: &mut Reader<'_>, bytes: &Bytes) -> Option<Vec<Record>> {
 pub struct ResultWriter {
     bytes: Vec<u8>,
     limit: usize,
-    /// Beyond this length, the writer only counts the values.
+    /// Buffer size limit. Values beyond it are skipped, but still count toward the total length.
     kept: usize,
-    /// The length of those values.
+    /// The total length of the skipped values.
     skipped: usize,
 }
 
@@ -163,35 +163,35 @@ impl ResultWriter {
         Self { bytes: Vec::new(), limit, kept: usize::MAX, skipped: 0 }
     }
 
-    /// Makes the writer only count the values that would make the results longer than `kept` bytes.
+    /// Caps the buffer at `kept` bytes. Values that do not fit are skipped, but still count toward the total length.
     #[doc(hidden)]
     #[must_use]
     pub fn keeping(self, kept: usize) -> Self {
         Self { kept, ..self }
     }
 
-    /// The length of the results, with the values that were only counted.
+    /// The total length of the results, including skipped values.
     #[doc(hidden)]
     #[must_use]
     pub const fn length(&self) -> usize {
         self.bytes.len() + self.skipped
     }
 
-    /// Whether values of this length still fit into the results.
+    /// Whether `bytes` more bytes would be buffered rather than skipped.
     #[doc(hidden)]
     #[must_use]
     pub const fn keeps(&self, bytes: usize) -> bool {
         self.skipped == 0 && self.bytes.len().saturating_add(bytes) <= self.kept
     }
 
-    /// Whether every value was written, rather than only counted.
+    /// Whether no value was skipped.
     #[doc(hidden)]
     #[must_use]
     pub const fn is_complete(&self) -> bool {
         self.skipped == 0
     }
 
-    /// Counts a list of this length like [`many`](Self::many), without its records.
+    /// Like [`many`](Self::many), but only adds the list's size to the total length, without writing it.
     #[doc(hidden)]
     pub const fn skip_many(&mut self, bytes: usize) {
         if !self.is_too_long() {
@@ -249,7 +249,7 @@ impl ResultWriter {
     /// Adds a list of keys with their values. `records` contains the encoded list.
     ///
     /// # Panics
-    /// If the list has 4 GiB or more.
+    /// If the list is 4 GiB or larger.
     pub fn many(&mut self, records: &[u8]) {
         if self.is_too_long() {
             return;

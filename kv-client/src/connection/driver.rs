@@ -34,11 +34,11 @@ const WRITE_AHEAD_BYTES: usize = 256 * 1024;
 /// [`SIGN_OF_LIFE`].
 const KEEPALIVE_TIMEOUT: Duration = SIGN_OF_LIFE.saturating_mul(3);
 
-/// How many grace periods of [`SIGN_OF_LIFE`] a silent node gets during a large transfer, unless another node
-/// leads. The transfer fills the queues of the path, and one lost packet then stalls TCP for a whole queue delay.
+/// Number of [`SIGN_OF_LIFE`] grace periods allowed during a large transfer, unless another node has become leader. The
+/// transfer fills network buffers, so one lost packet can stall TCP for the full queueing delay.
 const TRANSFER_GRACE_PERIODS: u32 = 20;
 
-/// How often the driver reconsiders the requests that have outlasted their attempt timeout.
+/// How often to recheck requests that are past their attempt timeout.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The bytes that were read and not decoded yet.
@@ -76,7 +76,7 @@ pub(super) struct Driver {
     waiting: VecDeque<Call>,
     /// Requests that were sent, by their id.
     sent: HashMap<u64, Caller>,
-    /// The payload sizes of requests that timed out, by id. They occupy the path until the node answers them.
+    /// Payload sizes of abandoned requests, by id. They count as in transit until the node responds.
     abandoned: HashMap<u64, usize>,
     /// The sum of the payload sizes in `sent` and `abandoned`.
     unanswered_bytes: usize,
@@ -90,7 +90,7 @@ pub(super) struct Driver {
     /// The deadline for the next bytes from the node, used to detect a hung node. `None` while no reply is
     /// outstanding.
     silent_until: Option<Instant>,
-    /// How often in a row the node has missed `silent_until`.
+    /// How many consecutive times the node has missed `silent_until`.
     grace_periods: u32,
     /// Expires at the earliest timeout of a request, or at `silent_until` if that is earlier. The timer runs while
     /// `armed` is set.
@@ -240,7 +240,7 @@ impl Driver {
                 return Err(Problem::Unexpected { expected: "reply to a request" });
             }
         }
-        // A keep-alive is a bare header, so a longer remainder belongs to a reply.
+        // A keep-alive is only a header, so any more buffered data must be a partial reply.
         let is_receiving = self.incoming.buffer.len() > HEADER_BYTES;
         self.path.is_receiving.store(is_receiving, Ordering::Relaxed);
         if is_receiving {
@@ -264,7 +264,7 @@ impl Driver {
         self.sent.values().chain(self.waiting.iter().map(|call| &call.caller))
     }
 
-    /// Ends the selected requests. The second argument of `end` says whether the request was sent.
+    /// Calls `end` on each request that matches `selects`, passing whether the request was already sent.
     fn abandon(&mut self, selects: impl Fn(&Caller) -> bool, end: impl Fn(Caller, bool)) {
         for call in mem::take(&mut self.waiting) {
             if selects(&call.caller) {
@@ -279,7 +279,8 @@ impl Driver {
         }
     }
 
-    /// Stops extending timeouts for this node's sake, because no write can commit through it.
+    /// Called when writes can no longer commit through this node. Cancels any remaining grace periods, and fails the
+    /// requests that can be retried on another node.
     fn redirect(&mut self, refusal: Refusal) {
         if self.grace_periods > 0 {
             self.grace_periods = TRANSFER_GRACE_PERIODS;
@@ -360,7 +361,8 @@ impl Caller {
         self.is_late(now) && self.timeouts.expires_at(traffic) <= now
     }
 
-    /// An extension shrinks as other requests are answered, so a late request is checked periodically.
+    /// When to check this request next. Overdue requests are polled, because their extended timeout shrinks as other
+    /// requests complete.
     fn next_check(&self, now: Instant, traffic: Traffic) -> Instant {
         if self.is_late(now) {
             return self.timeouts.expires_at(traffic).min(now + RECHECK_INTERVAL);

@@ -50,8 +50,8 @@ pub(super) async fn greet(
     }
 }
 
-/// Finds out whether the node is too old for this client. Such a node closes the connection without a
-/// reason when it gets today's hello, but accepts the hello of its own version on a new `stream`.
+/// Detects a node that is too old for this client. Old nodes silently close the connection on the current hello, so this
+/// tries the format 0 hello on a fresh `stream`.
 pub(crate) async fn refusal_of_old_node(mut stream: BoxStream) -> Option<HelloRefusal> {
     let (Welcome { name, .. }, _) = greet(&mut stream, &FORMAT_0_HELLO).await.ok()?;
     Some(HelloRefusal::Protocol { name, client: ProtocolRange::OURS, node: ProtocolRange::FORMAT_0 })

@@ -11,16 +11,16 @@ use tokio::time::Instant;
 
 use crate::protocol::Refusal;
 
-/// A running query of the other nodes.
+/// An in-flight query that asks the other nodes who the leader is.
 pub(crate) type LeaderQuery = Pin<Box<dyn Future<Output = Option<Refusal>> + Send>>;
 
-/// The node whose requests are late.
+/// The node whose replies are overdue.
 #[derive(Clone, Copy)]
 pub(crate) struct Suspect {
     pub(crate) node_id: u64,
-    /// The term of its last reply. A member in an earlier term names an outdated leader.
+    /// The term in the node's last reply. Leader information from earlier terms is stale.
     pub(crate) term: u64,
-    /// Whether even its keep-alives are missing.
+    /// Whether the node has also stopped sending keep-alives.
     pub(crate) is_silent: bool,
 }
 
@@ -41,7 +41,7 @@ impl LeaderCheck {
         Self { node_id, term: 0, find, query: None, started_at: None }
     }
 
-    /// Starts a query, unless one is running or has started within `interval`.
+    /// Starts a query, unless one is running or the last one started less than `interval` ago.
     pub(super) fn start(&mut self, now: Instant, interval: Duration, is_silent: bool) {
         if self.query.is_none() && self.started_at.is_none_or(|at| at + interval <= now) {
             self.query = Some((self.find)(Suspect { node_id: self.node_id, term: self.term, is_silent }));

@@ -14,13 +14,13 @@ use tokio::time::Instant;
 use super::deadline::Deadline;
 use crate::stall::StallRule;
 
-/// A working path uploads and commits at least this many bytes per attempt timeout: 131 kbit/s by default.
+/// Assumed minimum upload and commit throughput, in bytes per attempt timeout (131 kbit/s by default).
 pub(super) const MIN_TRANSFER_BYTES: usize = 32 * 1024;
 
-/// A node waits no longer than this for a request to arrive, or for a write to commit.
+/// The longest that a node waits for a request to arrive or for a write to commit.
 const MAX_TRANSFER_TIME: Duration = Duration::from_secs(60);
 
-/// The node's timeout is 10% shorter than the client's, up to this margin, so that its refusal arrives in time.
+/// Cap on the 10% by which the node's timeout is shortened, so that its error arrives before the client gives up.
 const MAX_MARGIN: Duration = Duration::from_millis(100);
 
 /// The timeouts of one request.
@@ -28,17 +28,17 @@ const MAX_MARGIN: Duration = Duration::from_millis(100);
 pub(crate) struct Timeouts {
     /// When the request times out on an otherwise idle connection.
     pub(crate) attempt: Deadline,
-    /// The tolerated time without reply bytes.
+    /// The maximum time without receiving any reply data.
     pub(crate) inactivity: Duration,
-    /// When the request fails despite progress. `None` for watches and bulk transfers.
+    /// Hard deadline, regardless of progress. `None` for watches and bulk transfers.
     pub(crate) deadline: Option<Instant>,
     /// Whether the node may wait for the commit until `deadline`, instead of for one attempt.
     pub(crate) awaits_commit: bool,
-    /// Whether the request should be retried once another node is known to lead.
+    /// Whether to retry the request as soon as another node is known to be the leader.
     pub(crate) follows_leader: bool,
 }
 
-/// What a connection is carrying.
+/// A snapshot of connection activity, used to extend timeouts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Traffic {
     /// When the last reply bytes arrived. Keep-alives do not count.
@@ -48,12 +48,12 @@ pub(super) struct Traffic {
 }
 
 impl Timeouts {
-    /// The request ends at `limit`, regardless of progress.
+    /// Times out at `limit`, regardless of progress.
     pub(crate) const fn fixed(limit: Deadline) -> Self {
         Self { deadline: Some(limit.ends_at), ..Self::extensible(limit) }
     }
 
-    /// The request outlasts `limit` while its connection makes progress.
+    /// Times out at `limit`, or later if the connection is still making progress.
     pub(crate) const fn extensible(limit: Deadline) -> Self {
         Self {
             attempt: limit,
@@ -73,7 +73,7 @@ impl Timeouts {
         StallRule { idle_timeout, deadline: self.deadline }.expires_at(traffic.replied_at)
     }
 
-    /// The timeout that the node counts from the arrival of the request. Never 0, which selects its default.
+    /// The server-side timeout, measured from the request's arrival. Never 0, which would select the node's default.
     pub(super) fn node_millis(&self, now: Instant) -> u32 {
         let mut time = match self.deadline {
             Some(deadline) => deadline - now,

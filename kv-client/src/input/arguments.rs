@@ -12,8 +12,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::escape::printable;
 
-/// Makes all paths and all boolean variables of a command and its subcommands follow the rules of this
-/// module.
+/// Installs this module's lenient parsers for all path arguments and boolean environment variables, including those of
+/// subcommands.
 #[must_use]
 pub fn lenient(command: Command) -> Command {
     let adapt = |argument: Arg| {
@@ -34,7 +34,7 @@ pub fn innermost(matches: &ArgMatches) -> &ArgMatches {
     matches.subcommand().map_or(matches, |(_name, inner)| innermost(inner))
 }
 
-/// Escapes the arguments that an error quotes.
+/// Escapes control characters in the arguments quoted by a clap error.
 #[must_use]
 pub fn printable_error(mut error: clap::Error) -> clap::Error {
     let quoted = error.context().filter_map(|(kind, value)| match value {
@@ -47,7 +47,7 @@ pub fn printable_error(mut error: clap::Error) -> clap::Error {
     error
 }
 
-/// Replaces the suggestions for an unknown option or subcommand, if `hint` knows what the user means by that word.
+/// Replaces clap's suggestions for an unknown option or subcommand with the result of `hint`, if any.
 #[must_use]
 pub fn with_hint(mut error: clap::Error, hint: impl Fn(&str) -> Option<String>) -> clap::Error {
     let unknown = match error.kind() {
@@ -58,7 +58,7 @@ pub fn with_hint(mut error: clap::Error, hint: impl Fn(&str) -> Option<String>) 
     if let Some(ContextValue::String(word)) = unknown
         && let Some(hint) = hint(word.split_once('=').map_or(word, |(option, _value)| option))
     {
-        // The usage would name the option that clap has guessed.
+        // Remove the usage line too, because it repeats clap's guess.
         for guess in [ContextKind::SuggestedArg, ContextKind::SuggestedSubcommand, ContextKind::Usage] {
             error.remove(guess);
         }
@@ -117,7 +117,7 @@ fn boolean(text: &str) -> Result<bool, &'static str> {
     }
 }
 
-/// The reason why the `~` at the start of a path cannot be replaced.
+/// Why a leading `~` cannot be expanded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PathError {
@@ -129,8 +129,8 @@ pub enum PathError {
     OtherUser,
 }
 
-/// Replaces `~` at the start of a path by the home directory, and removes a carriage return at its end. A path
-/// that exists as it is written stays unchanged, because it can be the data directory of a node.
+/// Expands a leading `~` and strips a trailing carriage return. If the literal path exists, it is returned unchanged,
+/// because a node may already be using it as its data directory.
 ///
 /// # Errors
 /// [`PathError`]: the home directory is unknown.

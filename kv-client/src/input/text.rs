@@ -5,15 +5,15 @@ use std::io::{self, BufRead};
 /// The byte order mark in UTF-8.
 pub const MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// The reason why bytes are not a text.
+/// A text decoding error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TextError {
-    /// The first bytes are those of UTF-16, but later bytes are not.
+    /// The input starts like UTF-16 but is not valid UTF-16.
     #[error("the text starts as UTF-16, but is not valid UTF-16: save it as UTF-8")]
     Utf16,
-    /// The text is not UTF-8, and does not start as UTF-16.
-    #[error("the text is not UTF-8, but perhaps Latin-1 or partly UTF-16: save it as UTF-8")]
+    /// The input is neither valid UTF-8 nor detected as UTF-16.
+    #[error("the text is not UTF-8 (it may be Latin-1 or partly UTF-16): save it as UTF-8")]
     NotUtf8,
 }
 
@@ -43,24 +43,24 @@ impl Encoding {
     }
 }
 
-/// Whether a text starts as UTF-16.
+/// Whether the first bytes indicate UTF-16.
 #[must_use]
 pub const fn is_utf16(text: &[u8]) -> bool {
     matches!(Encoding::of(text), Some(Encoding::Utf16Little | Encoding::Utf16Big))
 }
 
-/// Converts a text that arrives in pieces to UTF-8. Any text other than UTF-16 passes unchanged. A byte order
-/// mark becomes [`MARK`].
+/// A streaming UTF-16 to UTF-8 converter. Input in any other encoding passes through unchanged. A byte order mark becomes
+/// [`MARK`].
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Decoder {
     encoding: Option<Encoding>,
-    /// The bytes that are not yet a whole character, or are too few to show the encoding.
+    /// Buffered input: an incomplete character, or too few bytes to detect the encoding.
     pending: Vec<u8>,
 }
 
 impl Decoder {
-    /// Appends the next piece to `text`. An empty piece is the end of the input.
+    /// Decodes a chunk and appends it to `text`. An empty chunk marks the end of the input.
     ///
     /// # Errors
     /// [`TextError::Utf16`]: the input is not valid UTF-16.
@@ -77,10 +77,10 @@ impl Decoder {
             Some(Encoding::Utf16Big) => u16::from_be_bytes,
         };
         let mut units: Vec<_> = self.pending.as_chunks().0.iter().map(|pair| unit(*pair)).collect();
-        // The first half of a surrogate pair waits for the second half.
+        // Keep a trailing high surrogate buffered until the rest of the pair arrives.
         units.pop_if(|last| (0xd800..0xdc00).contains(last));
         self.pending.drain(..2 * units.len());
-        // UTF-32 looks like UTF-16 with many 0 characters.
+        // Reject NUL characters, which suggest that the input is really UTF-32.
         if units.contains(&0) || (piece.is_empty() && !self.pending.is_empty()) {
             return Err(TextError::Utf16);
         }
@@ -101,12 +101,12 @@ pub fn without_mark(mut text: &[u8]) -> &[u8] {
 /// Checks the output of a [`Decoder`], and removes its byte order mark.
 ///
 /// # Errors
-/// [`TextError::NotUtf8`]: the text has another encoding, or has the 0 bytes of a part in UTF-16.
+/// [`TextError::NotUtf8`]: the text is not UTF-8, or contains NUL bytes, which suggest embedded UTF-16.
 pub fn checked(text: &[u8]) -> Result<&str, TextError> {
     str::from_utf8(without_mark(text)).ok().filter(|text| !text.contains('\0')).ok_or(TextError::NotUtf8)
 }
 
-/// Decodes a whole file. Each line of the result ends with `\n` alone.
+/// Decodes a whole file and normalizes CRLF to LF.
 ///
 /// # Errors
 /// [`TextError`]: the file is neither UTF-8 nor UTF-16.
@@ -114,7 +114,7 @@ pub fn decode(file: &[u8]) -> Result<String, TextError> {
     let (mut decoder, mut text) = (Decoder::default(), Vec::new());
     decoder.push(file, &mut text)?;
     decoder.push(&[], &mut text)?;
-    // Files that are joined with `cat` have their marks at the start of later lines.
+    // Also strip byte order marks from later lines, where concatenating files leaves them.
     Ok(checked(&text)?.replace("\r\n", "\n").replace("\n\u{feff}", "\n"))
 }
 
@@ -126,7 +126,7 @@ pub fn first_line(mut input: impl BufRead) -> io::Result<String> {
     let (mut decoder, mut text) = (Decoder::default(), Vec::new());
     while !text.contains(&b'\n') {
         let piece = input.fill_buf()?;
-        // An empty line of a terminal is too short to show an encoding.
+        // A lone newline from a terminal is too short to detect the encoding, so do not wait for more.
         if piece == b"\n" && decoder.encoding.is_none() && decoder.pending.is_empty() {
             break;
         }

@@ -32,7 +32,7 @@ pub fn size_warning(
     Some(format!("{name} {} means {bytes} bytes, which is unusually {how}{question}", trim(text)))
 }
 
-/// Like [`size_warning`], for a time. Also warns about each use of the unit `M`, which means months.
+/// Like [`size_warning`], for a duration. Always warns about the unit `M`, which means months.
 #[must_use]
 pub fn time_warning(
     name: &str,
@@ -62,7 +62,7 @@ pub fn time_warning(
     Some(format!("{name} {text}{means} is unusually {how}{question}"))
 }
 
-/// Splits a text into its first number and the rest.
+/// Splits `text` into its leading number and the rest.
 fn split(text: &str) -> (&str, &str) {
     let text = trim(text);
     let (number, unit) =
@@ -70,12 +70,12 @@ fn split(text: &str) -> (&str, &str) {
     (number, unit.trim())
 }
 
-/// Returns the end of a warning. The text is empty if no unit brings the number closer to `usual`.
+/// Returns a "did you mean" suffix, or an empty string if no unit brings the number closer to `usual`.
 fn suggestion(number: &str, units: &[Unit], found: f64, usual: f64) -> String {
     let Ok(count) = number.parse::<f64>() else { return String::new() };
     let distance = |value: f64| (value / usual).ln().abs();
     let best = units.iter().min_by(|a, b| distance(count * a.2).total_cmp(&distance(count * b.2)));
-    // The margin excludes the unit that the user has written, despite rounding.
+    // Require a margin, so that rounding errors never suggest the unit the user already wrote.
     let better = best.filter(|(.., factor)| distance(count * factor) + 0.1 < distance(found));
     better.map_or_else(String::new, |(symbol, name, _)| format!(": did you mean {number}{symbol} ({name})?"))
 }

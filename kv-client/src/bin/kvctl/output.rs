@@ -12,7 +12,7 @@ use crate::format;
 
 static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
 
-/// Prints a JSON value on one line of standard output. JSON itself escapes only the controls below the space.
+/// Prints JSON on one line. A terminal needs extra escaping, because JSON leaves controls above U+001F unescaped.
 pub(crate) fn json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
     if !*IS_TERMINAL {
         return format::json(out, value);
@@ -20,7 +20,7 @@ pub(crate) fn json(out: &mut impl Write, value: &impl Serialize) -> io::Result<(
     writeln!(out, "{}", printable_json(&serde_json::to_string(value)?))
 }
 
-/// Returns a key or a value that is a part of a line.
+/// Formats a key or value for printing within a line.
 pub(crate) fn field(bytes: &[u8]) -> Cow<'_, [u8]> {
     if !*IS_TERMINAL {
         return Cow::Borrowed(bytes);
@@ -28,7 +28,7 @@ pub(crate) fn field(bytes: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(printable_bytes(bytes).into_bytes())
 }
 
-/// Returns a value that is the whole output. Its line ends and tabs stay, because they cannot hide any text.
+/// Formats a value that is printed on its own. Newlines and tabs are not escaped, because they cannot hide text.
 pub(crate) fn document(bytes: &[u8]) -> Cow<'_, [u8]> {
     if !*IS_TERMINAL {
         return Cow::Borrowed(bytes);

@@ -22,8 +22,8 @@ use tokio::time::{Instant, timeout};
 use crate::clients::connector;
 use crate::options::Global;
 
-/// The maximum wait for the next bytes from a responsive node, unless `--timeout` is longer. The node may read all
-/// keys before it sends the first bytes.
+/// How long to wait for more data from a node that still responds to probes (or `--timeout`, if longer). The node may
+/// need to scan all keys before it sends anything.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ impl Server<'_> {
         Ok(StallRule { idle_timeout, deadline }.wait(bytes, self.global.grace(), || self.probe()).await?)
     }
 
-    /// Even a refused probe shows that the node is not hung.
+    /// Checks that the node is not hung. Any HTTP response counts, even an error status.
     async fn probe(&self) -> Result<()> {
         let request = Request::get("/version").header(HOST, self.endpoint).body(String::new())?;
         self.connect().await?.send_request(request).await?;
@@ -72,13 +72,13 @@ pub(crate) struct Download<'a> {
 }
 
 impl Download<'_> {
-    /// The number of unread bytes, if the node has announced it.
+    /// The number of unread bytes, if the content length is known.
     pub(crate) fn remaining(&self) -> Option<u64> {
         self.body.size_hint().exact()
     }
 }
 
-/// Requests a page from a node. `subject` names its contents in an error.
+/// Requests a page from a node. `subject` describes the page in error messages.
 pub(crate) async fn request<'a>(
     connector: &'a dyn Connector,
     global: &'a Global,
@@ -120,7 +120,7 @@ pub(crate) async fn request<'a>(
     Ok(response)
 }
 
-/// Returns a page in JSON, or `None` if the node does not send it.
+/// Fetches and parses a JSON page. Returns `None` on any error.
 pub(crate) async fn json<T: DeserializeOwned>(global: &Global, endpoint: &str, path: &str) -> Option<T> {
     let connector = connector(&global.tls).ok()?;
     let response = request(&*connector, global, endpoint, path, "the page").await.ok()?;

@@ -16,7 +16,7 @@ pub(crate) fn parse<P: Parser>(words: Vec<OsString>) -> Result<P, clap::Error> {
     parse_with(P::command(), words).map(|(parsed, _matches)| parsed)
 }
 
-/// Like [`parse`], with changed definitions. Also returns the arguments as they were written.
+/// Like [`parse`], but takes a customized clap definition and also returns the raw matches.
 pub(crate) fn parse_with<P: Parser>(
     command: Command,
     words: Vec<OsString>,

@@ -14,7 +14,7 @@ use crate::exit::Usage;
 use crate::options::LoginArgs;
 
 impl LoginArgs {
-    /// Reads the password of the user, if the command line names a user.
+    /// Reads the password for `--user`, if given.
     pub(crate) fn read_password(&mut self) -> Result<()> {
         if let Some(user) = self.user.clone().filter(|_| self.credentials.is_none()) {
             if user.contains(':') {
@@ -30,7 +30,7 @@ impl LoginArgs {
     }
 }
 
-/// Reads the password with which a user logs in, from a file or from the terminal.
+/// Reads the login password from `file`, or prompts for it on the terminal.
 fn of_user(user: &str, file: Option<&Path>) -> Result<Secret> {
     match file {
         Some(path) => {
@@ -49,6 +49,6 @@ fn of_user(user: &str, file: Option<&Path>) -> Result<Secret> {
 /// Reads the new password of a user from the terminal, or from standard input.
 pub(crate) async fn new(user: &str) -> Result<Secret> {
     let user = user.to_owned();
-    // Another thread reads the password, so that the program still handles signals.
+    // Read on a blocking thread so that signals are still handled.
     Ok(spawn_blocking(move || password::new(&user)).await??)
 }

@@ -1,4 +1,4 @@
-//! Runs a command, which comes from the command line or from a line of the shell.
+//! Runs a command from the command line or from `kvctl shell`.
 
 use anyhow::{Context, Result};
 use kv_client::Client;
@@ -13,8 +13,7 @@ use crate::options::Global;
 use crate::signals::Signals;
 use crate::{clients, diagnosis, exit};
 
-/// Runs a command until it ends or a signal arrives. Prints the error of the command, and returns
-/// its exit code.
+/// Runs a command until it finishes or a signal arrives. Prints any error and returns the exit code.
 pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u8 {
     // Collects the extra clients that `bench` creates, so that their sessions are closed even if a signal
     // interrupts the command.
@@ -22,7 +21,7 @@ pub(crate) async fn run(client: &Client, global: &Global, command: Command) -> u
     let is_bulk = matches!(command, Command::Import(_) | Command::Export(_) | Command::Undo(_));
     let client = &if is_bulk { client.clone().for_bulk_transfer() } else { client.clone() };
     let done = match command {
-        // This import handles signals itself: a signal tells it to copy the last changes and finish.
+        // An import from etcd handles signals itself: it copies the remaining changes and then finishes.
         Command::Import(args) if args.etcd.is_used() => import::follow(client, global, args.etcd).await,
         // `lock` also handles signals itself: it forwards them to the user's command.
         command @ Command::Lock(_) => perform(client, &mut opened, global, command).await,
@@ -59,7 +58,7 @@ const fn ends_with_signal(command: &Command) -> bool {
     )
 }
 
-/// Waits for the end of a command, or for a signal.
+/// Runs `work` until it finishes or a signal arrives. A signal is an error unless `is_normal` is set.
 async fn until_signal(is_normal: bool, work: impl Future<Output = Result<u8>>) -> Result<u8> {
     let mut signals = Signals::new().context("cannot install signal handlers")?;
     tokio::select! {

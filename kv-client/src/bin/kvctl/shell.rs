@@ -48,8 +48,7 @@ pub(crate) fn shell(global: Global, args: ShellArgs) -> Result<u8> {
         runtime.block_on(shell.run_script(args.keep_going))
     };
     runtime.block_on(clients::close(&shell.global, [shell.client]));
-    // After an interrupt, a read of the script may still be running. The shutdown of the runtime
-    // does not wait for this read.
+    // After an interrupt, a read of the script may still be blocked, so do not wait for it.
     runtime.shutdown_background();
     done
 }
@@ -79,8 +78,8 @@ impl Shell {
         }
     }
 
-    /// Ends the program when SIGTERM arrives. A line editor that waits for input cannot be
-    /// interrupted, so the task that handles the signal must restore the terminal.
+    /// Exits the process on SIGTERM. The line editor cannot be interrupted while it is waiting for input, so the signal
+    /// handler task restores the terminal itself.
     fn exit_when_terminated(&self, runtime: &Runtime) -> Result<()> {
         let _context = runtime.enter();
         let mut signals = Signals::new().context("cannot install signal handlers")?;
@@ -97,7 +96,7 @@ impl Shell {
         Ok(())
     }
 
-    /// Runs a command and returns its exit code, or ends the shell.
+    /// Runs a command and returns its exit code, or `Break` if the shell should exit.
     async fn run(&self, mut words: Vec<OsString>) -> ControlFlow<(), u8> {
         if words.first().is_none_or(|word| word != PROGRAM) {
             words.insert(0, PROGRAM.into());
@@ -105,8 +104,7 @@ impl Shell {
         let Line { timeout, output, action } = match parse::parse(words) {
             Ok(line) => line,
             Err(error) => {
-                // Printing fails if the output is closed. That error is ignored, as it is for a normal
-                // command line.
+                // Ignore a closed output stream, as `kvctl` does outside the shell.
                 _ = error.print();
                 return ControlFlow::Continue(if error.use_stderr() { Kind::Usage.into() } else { 0 });
             }

@@ -1,5 +1,4 @@
-//! Handles the signals that stop the program. After a signal, the program closes its sessions
-//! before it ends.
+//! Catches SIGINT and SIGTERM so that `kvctl` can close its sessions before exiting.
 
 use std::io;
 
@@ -16,13 +15,13 @@ pub(crate) struct Signals {
     exclusive: Option<RwLockWriteGuard<'static, ()>>,
 }
 
-/// The program has received a signal. The cluster may or may not apply the requests in flight.
+/// The signal that stopped the command. In-flight requests may or may not be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Stopped {
-    /// The signal SIGINT, which Ctrl-C sends.
+    /// SIGINT (Ctrl-C).
     #[error("interrupted; requests in progress may or may not be applied")]
     Interrupted,
-    /// The signal SIGTERM.
+    /// SIGTERM.
     #[error("terminated; requests in progress may or may not be applied")]
     Terminated,
 }

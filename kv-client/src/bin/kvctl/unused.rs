@@ -8,8 +8,8 @@ use kv_client::input::arguments::innermost;
 
 use crate::format::Format;
 
-/// Returns a warning for each option without an effect. Variables of the environment cause no warning, because they
-/// apply to many commands.
+/// Returns a warning for each option that has no effect. Environment variables are exempt, because they are shared by
+/// many commands.
 pub(crate) fn warnings(matches: &ArgMatches) -> Vec<String> {
     let arguments = innermost(matches);
     let source = |id: &str| {

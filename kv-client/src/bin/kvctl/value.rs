@@ -30,7 +30,6 @@ impl From<OsString> for Key {
     }
 }
 
-/// Whether the argument means that the command reads the value from standard input.
 pub(crate) fn is_stdin(argument: &OsStr) -> bool {
     argument == "-"
 }
@@ -47,8 +46,7 @@ pub(crate) fn check_stdin(global: &Global) -> Result<(), Usage> {
 
 /// Reads a value from its argument, standard input or a file.
 pub(crate) async fn value(global: &Global, argument: OsString) -> Result<Vec<u8>> {
-    // Reading a value can take a long time. Another thread reads the value, so that the program
-    // still handles signals.
+    // The read may be slow, so run it on a blocking thread to keep handling signals.
     if is_stdin(&argument) {
         check_stdin(global)?;
         return spawn_blocking(|| bounded(io::stdin().lock())).await?.context("standard input");
@@ -64,8 +62,8 @@ fn file(path: &Path) -> Result<Vec<u8>> {
     read().with_context(|| path.display().to_string())
 }
 
-/// Passes a key to a command, in the variables `NAME` and `NAME_B64`. A variable cannot contain a 0 byte, so
-/// `NAME` has `\0` instead. `NAME_B64` has the exact key in base64.
+/// Passes a key to a child process in the environment variables `NAME` and `NAME_B64`. Variables cannot contain NUL
+/// bytes, so `NAME` escapes them as `\0`, while `NAME_B64` holds the exact key in base64.
 pub(crate) fn pass_key(command: &mut Command, name: &str, key: &[u8]) {
     let parts: Vec<_> = key.split(|byte| *byte == 0).collect();
     command.env(name, OsStr::from_bytes(&parts.join(&br"\0"[..])));

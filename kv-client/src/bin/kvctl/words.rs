@@ -1,4 +1,4 @@
-//! Splits text into commands and words, with the quotes, backslashes and comments of a shell.
+//! Splits text into commands and words, with shell-style quoting, escapes and comments.
 
 use std::ffi::OsString;
 use std::mem::{replace, take};
@@ -25,7 +25,7 @@ enum Within {
     #[default]
     Nothing,
     SingleQuotes,
-    /// `$'…'`, with the position of its text in the word.
+    /// Inside `$'…'`. `start` is the offset of the quoted text in the current word.
     DollarQuotes {
         start: usize,
     },
@@ -34,8 +34,8 @@ enum Within {
 }
 
 impl Splitter {
-    /// Takes the next byte. A line end ends the command, except in quotes and after a backslash. At
-    /// the end of a command, returns the words of the command, if it has any.
+    /// Consumes one byte, and returns the command's words if the byte completes a non-empty command. A command ends at a
+    /// newline that is neither quoted nor escaped.
     pub(crate) fn push(&mut self, byte: u8) -> Option<Vec<OsString>> {
         if take(&mut self.is_escaped) {
             self.push_escaped(byte);
@@ -83,7 +83,8 @@ impl Splitter {
         self.word.get_or_insert_default();
     }
 
-    /// Decodes the form in which `kvctl` prints binary keys. Any other `$'…'` stays literal, for existing scripts.
+    /// Decodes the octal escapes that `kvctl` prints for binary keys. Any other `$'…'` is kept literal, for compatibility
+    /// with existing scripts.
     fn end_dollar_quotes(&mut self, start: usize) {
         self.within = Within::Nothing;
         let word = self.word.get_or_insert_default();
@@ -97,7 +98,7 @@ impl Splitter {
         self.words.extend(self.word.take().map(OsString::from_vec));
     }
 
-    /// Whether the text ends in a command that is not complete.
+    /// Whether the input so far ends in the middle of a command.
     pub(crate) const fn is_in_command(&self) -> bool {
         !self.words.is_empty() || self.is_in_word()
     }
@@ -107,7 +108,7 @@ impl Splitter {
     }
 }
 
-/// Returns `None` unless the text has backslashes, and each starts an escape such as `\377`.
+/// Decodes octal escapes such as `\377`. Returns `None` if there are none, or on any other backslash sequence.
 fn decode_octal(text: &[u8]) -> Option<Vec<u8>> {
     let mut parts = text.split(|byte| *byte == b'\\');
     let mut decoded = parts.next()?.to_vec();
@@ -138,7 +139,7 @@ pub(crate) struct Typed {
 }
 
 impl Typed {
-    /// Splits the last command of a text.
+    /// Tokenizes the last command in `text`.
     pub(crate) fn of(text: &str) -> Self {
         let (mut splitter, mut start) = (Splitter::default(), 0);
         for (at, byte) in text.bytes().enumerate() {
@@ -152,7 +153,7 @@ impl Typed {
     }
 }
 
-/// Escapes a text, so that the shell reads it as one word.
+/// Escapes `text` so that the shell reads it as one word.
 pub(crate) fn escaped(text: &str) -> String {
     let mut escaped = String::new();
     for character in text.chars() {

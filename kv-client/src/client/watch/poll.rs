@@ -1,4 +1,4 @@
-//! Requests changes from the nodes, on behalf of watches.
+//! Long-polls the nodes for watch events.
 //!
 //! Each watch has its own request in flight, so a slow watch does not delay other watches. A node
 //! answers the request as soon as a watched key changes. After a lost connection, the watch sends
@@ -27,12 +27,12 @@ use crate::protocol::{Answer, Body, WatchQuery};
 use crate::response::Response;
 use crate::routing::cluster::Cluster;
 
-/// The timeout of a watch request. If no watched key changes, the node sends an empty answer before the limit. A
-/// response that is still arriving may take longer.
+/// The long-poll timeout. If no watched key changes, the node sends an empty response before it expires. The timeout is
+/// extended while a response is arriving.
 const POLL: Duration = Duration::from_secs(10);
 
-/// How long a watch waits for a connection before it tries the next node. The connection keeps opening in the
-/// background, and the wait grows with each round so that a slow refusal is seen too.
+/// How long a watch waits to connect before trying the next node. The attempt continues in the background. The wait grows
+/// each round, so that errors from slow nodes are eventually seen too.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
 
 /// The longest pause before a watch retries, after it has tried every node without success.
@@ -52,8 +52,7 @@ pub(crate) struct ConnectionPools(Mutex<Vec<Weak<ConnectionPool>>>);
 #[derive(Debug)]
 struct ConnectionPool {
     cluster: Arc<Cluster>,
-    /// The number of this pool, which selects the endpoint that its watches ask first. A new pool gets
-    /// the lowest unused number.
+    /// Pool index, which selects the endpoint to try first. A new pool takes the lowest unused index.
     number: usize,
     /// The deadlines of the requests that dropped watches have left in flight, oldest first. A request cannot
     /// be cancelled, so it counts towards `MAX_POOL_REQUESTS` until its deadline.
@@ -79,8 +78,7 @@ impl ConnectionPools {
 }
 
 impl ConnectionPool {
-    /// Whether this pool can take one more watch. The caller's reference `self` stands for the new watch,
-    /// so the reference count already includes that watch.
+    /// Whether this pool can take another watch. The reference count already includes the new watch, as `self`.
     fn has_capacity(self: &Arc<Self>) -> bool {
         let mut abandoned = self.abandoned.lock().unwrap_or_else(PoisonError::into_inner);
         while abandoned.pop_front_if(|limit| limit.is_over()).is_some() {}
@@ -113,12 +111,11 @@ impl Watcher {
         Self { client, pool, known, next_endpoint, asking: None }
     }
 
-    /// Sends the query to one node after the other until a node answers. If the call is cancelled,
-    /// the next call waits for the same request.
+    /// Tries nodes in turn until one responds. If this call is cancelled, the next call resumes the same request.
     ///
     /// # Errors
-    /// All nodes would refuse the query, for example because its revision was compacted. The call
-    /// also fails if every node has a permanent problem, such as an incompatible protocol version.
+    /// Fails on a non-retryable error, such as a compacted revision, or if every node has a permanent problem, such as an
+    /// incompatible protocol version.
     pub(crate) async fn ask(&mut self, query: &WatchQuery) -> Result<Response<(Answer, Bytes)>, Error> {
         let begin = || -> Asking {
             Box::pin(ask(self.client.clone(), Weak::clone(&self.known), self.next_endpoint, query.clone()))

@@ -19,7 +19,7 @@ const MAX_ENTRIES: usize = 1000;
 pub(super) struct Editor {
     editor: rustyline::Editor<LineHelper, DefaultHistory>,
     prompt: String,
-    /// The file of the history, or `None` if the program cannot write the file.
+    /// The history file, or `None` if it is not writable.
     history: Option<PathBuf>,
 }
 
@@ -29,7 +29,7 @@ impl Editor {
         let config = Config::builder().behavior(Behavior::PreferTerm).completion_type(CompletionType::List);
         let config = config.max_history_size(MAX_ENTRIES)?.history_ignore_space(true).build();
         let mut editor = rustyline::Editor::with_config(config)?;
-        // Completion blocks the prompt, so it gives up early and offers no keys.
+        // Key completion blocks the prompt, so use a short deadline. On timeout, no keys are offered.
         let client = shell.client.clone().with_deadline(shell.global.grace() / 2);
         editor.set_helper(Some(LineHelper::new(client, runtime.clone())));
         let history = history::path().and_then(|path| {
@@ -60,8 +60,7 @@ impl Editor {
     }
 }
 
-/// Checks `done`, the result of an access to the history file. On success, returns `path`. Otherwise prints
-/// the error and returns `None`.
+/// Returns `path` if the history file operation `done` succeeded. Otherwise prints a warning.
 fn unless_failed(path: PathBuf, done: rustyline::Result<()>) -> Option<PathBuf> {
     match done {
         Ok(()) => Some(path),

@@ -43,7 +43,7 @@ impl LineHelper {
         let query = RangeQuery { start, end, limit: MAX_KEYS, keys_only: true, ..RangeQuery::default() };
         let Ok(found) = self.runtime.block_on(self.client.range(query)) else { return (Vec::new(), false) };
         let keys = found.value.records.iter().filter_map(|record| std::str::from_utf8(&record.key).ok());
-        // Keys with control characters are left out, because they would act on the terminal.
+        // Skip keys that contain control characters, which the terminal would interpret.
         let keys = keys.filter(|key| printable(key) == *key).map(str::to_owned);
         (keys.collect(), found.value.more)
     }
@@ -67,10 +67,8 @@ impl Completer for LineHelper {
         let mut candidates: Vec<_> =
             found.map(|word| Pair { replacement: words::escaped(&word) + " ", display: word }).collect();
         if has_more {
-            // The editor inserts the common prefix of all candidates, but the keys that were not fetched may
-            // not share that prefix. So the helper adds a candidate, shown as `…`, that equals the text
-            // already typed. The common prefix is then no longer than that text, and the editor inserts
-            // nothing.
+            // The editor inserts the candidates' common prefix, which the unfetched keys may not share. Prevent that by
+            // adding a dummy candidate, shown as `…`, that equals the text already typed.
             candidates
                 .push(Pair { display: "…".to_owned(), replacement: line[start..position].to_owned() });
         }

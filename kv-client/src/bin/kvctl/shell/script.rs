@@ -37,7 +37,7 @@ impl Shell {
             match self.run(words).await {
                 ControlFlow::Continue(0) => {}
                 ControlFlow::Continue(code) => {
-                    eprintln!("error: line {number} has failed with exit code {code}");
+                    eprintln!("error: line {number} failed with exit code {code}");
                     last_failure = code;
                     if !keep_going {
                         break;
@@ -57,7 +57,7 @@ impl Shell {
 #[derive(Default)]
 struct Commands {
     splitter: Splitter,
-    /// Whether the last line end was CRLF.
+    /// Whether the most recent line ended with CRLF.
     is_crlf: bool,
 }
 
@@ -70,7 +70,7 @@ impl Commands {
             line = if text.ends_with(b"\\\r") { &text[..text.len() - 1] } else { text };
         }
         let words = line.iter().chain(b"\n").find_map(|byte| self.splitter.push(*byte))?;
-        // If the command ends with LF alone, a CRLF in its quotes is part of a value.
+        // Normalize quoted CRLFs only if the command itself ends with CRLF. Otherwise they are part of the value.
         Some(if self.is_crlf { words.into_iter().map(with_lf).collect() } else { words })
     }
 }
