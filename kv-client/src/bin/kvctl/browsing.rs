@@ -33,7 +33,7 @@ pub(crate) struct Reader<'a> {
     connector: Arc<dyn Connector>,
     serving: Option<String>,
     accepts_stale: bool,
-    /// The last error that was worth a retry. A node's refusal outranks a failed connection.
+    /// The last retryable error. An HTTP error response takes precedence over a connection failure.
     last_error: RefCell<Option<anyhow::Error>>,
 }
 
@@ -62,8 +62,8 @@ impl<'a> Reader<'a> {
             None => match timeout(within, self.search(path)).await {
                 Ok(Ok(served)) => served,
                 Ok(Err(refused)) => {
-                    // Any HTTP server can refuse a page. The client protocol shows whether this is a client port,
-                    // and whether it accepts this client.
+                    // The error may come from an unrelated HTTP server. Send a native request to check that this is a
+                    // client port and that it accepts this client.
                     self.client.members().await?;
                     return Err(refused);
                 }
@@ -75,7 +75,7 @@ impl<'a> Reader<'a> {
         serde_json::from_slice(&page?).context("cannot parse the node's response")
     }
 
-    /// Returns the error that `get` would report, or else the last HTTP error.
+    /// Diagnoses a timeout. Returns the error that `kvctl get` would report, or else the last HTTP error.
     async fn explain_timeout(&self) -> anyhow::Error {
         let timed_out = |last| {
             anyhow::Error::from(Error::NotApplied(Cause::DeadlinePassed {
@@ -85,7 +85,7 @@ impl<'a> Reader<'a> {
         };
         let last = self.last_error.take();
         if !last.as_ref().is_some_and(anyhow::Error::is::<Refused>) {
-            // To HTTP, a TLS mismatch is only an invalid response. The client protocol names the cause.
+            // Over HTTP, a TLS mismatch just looks like an invalid response. A native request reports the cause.
             match self.client.clone().with_deadline(self.global.grace()).members().await {
                 Err(Error::NotApplied(Cause::DeadlinePassed { last: Some(node), .. })) => {
                     return timed_out(Some(node));
@@ -125,7 +125,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Fails only if this node will never serve the page.
+    /// Retries until the node serves the page or returns a permanent error.
     async fn ask_until_served(&self, node: &str, path: &str) -> Result<Served> {
         loop {
             let error = match self.ask(node, path).await {
@@ -171,7 +171,7 @@ pub(crate) fn key_cell(key: &[u8], width: usize) -> String {
 pub(crate) fn value_cell(value: &Preview, width: usize) -> String {
     let mut start = &value.start.0[..];
     let is_cut = value.bytes > start.len() as u64;
-    // The preview can end within a character.
+    // The preview may be cut off in the middle of a UTF-8 character.
     if let Err(error) = str::from_utf8(start)
         && is_cut
         && error.error_len().is_none()

@@ -10,20 +10,19 @@ use tokio::task::JoinSet;
 use crate::exit::Usage;
 use crate::options::{Global, TlsArgs};
 
-/// Creates a client for the endpoints of the command line. With `exactly_once`, the writes of the
-/// client belong to a session. A single write needs three commits with a session (open, write,
-/// close), and one commit without a session.
+/// Creates a client for the configured endpoints. With `exactly_once`, writes use a session, so a single write costs
+/// three commits (open, write, close) instead of one.
 pub(crate) fn connect(global: &Global, exactly_once: bool) -> Result<Client> {
     let defaults = Options::default();
     let mut attempt_timeout = defaults.attempt_timeout;
     if global.endpoints_only {
-        // A forwarded write without a session gets one attempt to commit, so that attempt scales with `--timeout`.
+        // A forwarded write without a session cannot be retried, so scale the attempt timeout with `--timeout`.
         attempt_timeout = attempt_timeout.max(2 * global.grace());
     }
     let options = Options {
         deadline: global.timeout,
         attempt_timeout,
-        // The call's deadline bounds the wait anyway, and a shell command can override `--timeout`.
+        // Be generous: a shell command may raise `--timeout`, and the request deadline still applies.
         connect_timeout: global.timeout.max(defaults.deadline),
         exactly_once,
         endpoints_only: global.endpoints_only,

@@ -1,4 +1,4 @@
-//! Accepts the command lines of the first release. The help and the completions do not show these forms.
+//! Backward compatibility with the first release's command-line syntax, which is hidden from help and completions.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -9,7 +9,7 @@ use clap::error::ErrorKind;
 use crate::cli::Cli;
 use crate::{etcdctl, invocation};
 
-/// Parses the command line. Ends the process if the command line is wrong.
+/// Parses the command line, exiting on a usage error.
 pub(crate) fn parse(mut words: Vec<OsString>) -> Cli {
     move_prefix(&mut words);
     let command =
@@ -21,7 +21,7 @@ pub(crate) fn parse(mut words: Vec<OsString>) -> Cli {
     {
         Cli::command().error(ErrorKind::ValueValidation, problem).exit();
     }
-    // A script that builds the list of endpoints often leaves a comma at its end.
+    // Tolerate the trailing comma that script-generated lists often have.
     cli.global.endpoints.retain(|endpoint| !endpoint.is_empty());
     if cli.global.endpoints.is_empty() {
         Cli::command().error(ErrorKind::ValueValidation, "--endpoints is empty (expected HOST:PORT)").exit();

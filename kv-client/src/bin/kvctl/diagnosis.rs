@@ -1,4 +1,4 @@
-//! Requests the status of all nodes, and explains why a cluster serves no requests.
+//! Collects the status of all nodes, and explains why a cluster is unavailable.
 
 mod survey;
 
@@ -16,7 +16,7 @@ pub(crate) use survey::{ask_all, ask_all_directly};
 /// The result of a request for a node's status.
 #[derive(Debug)]
 pub(crate) struct StatusResult {
-    /// The address to which `kvctl` has sent the request.
+    /// The address that was queried.
     pub(crate) address: String,
     pub(crate) status: Result<NodeStatus, NodeError>,
     pub(crate) problems: Vec<NodeProblem>,
@@ -32,11 +32,11 @@ impl StatusResult {
     }
 }
 
-/// Whether a member's client address worked. If not, its status arrived by another route.
+/// Whether a member was reachable at its client address, or its status had to be obtained another way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reach {
     Direct,
-    /// The address has not answered in time.
+    /// The request to this address timed out.
     Late,
     /// The member cannot be reached at this address.
     Unreachable,
@@ -75,7 +75,7 @@ pub(crate) fn out_of_reach(asked: &[StatusResult]) -> Option<String> {
     (!notes.is_empty()).then(|| notes.join("; "))
 }
 
-/// Fails if all status requests have failed, and at least one node has refused the user or the credentials.
+/// Returns an authentication error if every status request failed and at least one node rejected the login.
 pub(crate) fn check_login(asked: &[StatusResult]) -> Result<(), Error> {
     let is_login = |error: &&NodeError| {
         matches!(
@@ -104,7 +104,7 @@ const CHECK_NODE_NAME: &str = "The node's certificate lacks the DNS name node.kv
 
 /// Returns the remedy for a TLS or authentication failure, or `None` for any other error.
 pub(crate) fn credentials_remedy(error: &NodeError) -> Option<&'static str> {
-    // The TLS error type is private to raft-net, but its message quotes the expected name.
+    // Match on the message text, because the TLS error type is private to raft-net.
     let lacks_name = error.problem.to_string().contains(&format!("not valid for name {NODE_NAME:?}"));
     is_refusal(error).then_some(if lacks_name { CHECK_NODE_NAME } else { CHECK_CREDENTIALS })
 }
@@ -143,7 +143,7 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
     let down = voters.iter().filter(|voter| !up.contains(&voter.node_id));
     let down: BTreeSet<_> = down.map(|voter| voter.name.as_str()).collect();
     if leader.is_none() && voters.len() - down.len() < voters.len() / 2 + 1 {
-        // Nodes that do not answer `kvctl` can still answer each other.
+        // Nodes that `kvctl` cannot reach may still be able to reach each other.
         let advice = if answers().any(|status| status.leader_id.is_some()) {
             "a reachable node still reports a leader, so try again"
         } else {
@@ -156,8 +156,7 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
             down.into_iter().map(printable).collect::<Vec<_>>().join(", "),
         );
     }
-    // If there is a leader, the remedy reports only the leader's problem. Without a leader, the
-    // remedy reports the problem of any voter, because that problem may prevent an election.
+    // Report only the leader's problems. Without a leader, report any voter's, since they may block an election.
     let matters = |status: &&NodeStatus| match leader {
         Some(leader) => status.node_id == leader.node_id,
         None => voters.iter().any(|voter| voter.node_id == status.node_id),

@@ -41,7 +41,7 @@ pub(crate) fn with_variables(command: Command) -> Command {
     })
 }
 
-/// Applies the rules of `etcdctl` to the parsed options.
+/// Derives the TLS settings and credentials from the parsed options, as `etcdctl` does.
 pub(crate) fn complete(global: &mut Global) -> Result<(), &'static str> {
     let has_scheme = |scheme: &str| global.endpoints.iter().any(|url| url.starts_with(scheme));
     let wants_tls = SCHEMES.iter().any(|(secure, _)| has_scheme(secure));
@@ -62,7 +62,7 @@ pub(crate) fn complete(global: &mut Global) -> Result<(), &'static str> {
     }
     let login = &mut global.login;
     let Some(user) = &login.user else { return Ok(()) };
-    // A printed command has only the name from `ETCDCTL_USER=NAME:PASSWORD`.
+    // Suggested commands pass only `--user NAME`, so take the password from `ETCDCTL_USER=NAME:PASSWORD`.
     let of_same_user = || {
         let login = variable("ETCDCTL_USER")?;
         let (name, password) = login.split_once(':')?;

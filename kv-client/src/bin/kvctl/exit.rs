@@ -26,7 +26,7 @@ Exit codes:
   130  interrupted (SIGINT)
   143  terminated (SIGTERM)";
 
-/// The key of the command does not exist.
+/// The requested key does not exist.
 #[derive(Debug, thiserror::Error)]
 #[error("key \"{}\" does not exist", .0.escape_ascii())]
 pub(crate) struct KeyNotFound(pub(crate) Vec<u8>);
@@ -50,7 +50,7 @@ pub(crate) struct MoreKeys(pub(crate) u64);
 #[error("the lock is lost: it was not renewed in time, or its key was changed")]
 pub(crate) struct LockLost;
 
-/// Another program has the lock.
+/// Another client holds the lock.
 #[derive(Debug, thiserror::Error)]
 #[error("another client holds the lock")]
 pub(crate) struct LockTaken;
@@ -72,13 +72,13 @@ pub(crate) struct NoSuchMember {
 
 /// The cluster has made the change, but the member has not caught up within the timeout.
 #[derive(Debug, thiserror::Error)]
-#[error("not finished within {within:?}; the cluster continues without kvctl: {stands}")]
+#[error("not finished within {within:?}; the change continues in the background: {stands}")]
 pub(crate) struct NotFinished {
     pub(crate) within: Duration,
     pub(crate) stands: String,
 }
 
-/// The cluster version cannot rise, for this reason.
+/// The reason why the cluster version cannot be raised.
 #[derive(Debug, thiserror::Error)]
 #[error("the cluster version is unchanged: {0}")]
 pub(crate) struct TrialContinues(pub(crate) String);
@@ -96,7 +96,7 @@ pub(crate) struct InvalidScript {
     pub(crate) problem: String,
 }
 
-/// An error that brings its own exit code.
+/// An error with an explicit exit code.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 struct Failure {
@@ -148,8 +148,7 @@ impl From<Stopped> for Kind {
     }
 }
 
-/// Prints an error with hints for the operator, and returns the exit code. `remedy` is based on the
-/// status of the nodes, or is `None` if the command has not requested their status.
+/// Prints an error with hints, and returns the exit code. `remedy` is the cluster diagnosis, if one was made.
 pub(crate) fn report(error: &anyhow::Error, remedy: Option<&str>) -> u8 {
     if is_broken_pipe(error) {
         // A broken pipe is not an error: the reader of the output, such as `head`, has exited.

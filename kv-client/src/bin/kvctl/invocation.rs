@@ -18,7 +18,7 @@ pub(crate) fn of(matches: &ArgMatches, global: &Global) -> String {
     let flag = |id: &str| format!("--{}", id.replace('_', "-"));
     let mut words = Vec::new();
     if global.tls.servers == Some(Servers::Unverified) {
-        // This variable has no flag.
+        // This setting exists only as an environment variable.
         words.push("ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true".to_owned());
     }
     words.push("kvctl".to_owned());
@@ -38,8 +38,8 @@ pub(crate) fn option(name: &str, value: impl AsRef<[u8]>) -> String {
     format!("{name}{separator}{}", shell_bytes(value))
 }
 
-/// Returns a value as the user wrote it, without a password. A value that equals the default counts too, because it
-/// may override an environment variable.
+/// Returns an explicitly set option value, with any password removed. The value is returned even if it equals the
+/// default, because it may override an environment variable.
 fn value(matches: &ArgMatches, id: &str) -> Option<Vec<u8>> {
     let source = matches.value_source(id)?;
     if source == ValueSource::DefaultValue {
@@ -51,7 +51,7 @@ fn value(matches: &ArgMatches, id: &str) -> Option<Vec<u8>> {
         && let Some(colon) = value.iter().position(|byte| *byte == b':')
     {
         if source == ValueSource::EnvVariable && matches.contains_id("password_file") {
-            // With `--user`, the file would override the password in the variable.
+            // Omit `--user`, or `--password-file` would override the password in the environment variable.
             return None;
         }
         value.truncate(colon);

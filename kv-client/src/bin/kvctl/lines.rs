@@ -9,7 +9,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt};
 pub(crate) struct Lines<R> {
     input: R,
     decoder: Decoder,
-    /// The decoded text. The lines before `start` are already returned.
+    /// The decoded text. Everything before `start` has already been returned.
     text: Vec<u8>,
     start: usize,
     has_ended: bool,
@@ -22,8 +22,8 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         Self { input, decoder: Decoder::default(), text: Vec::new(), start: 0, has_ended: false, bytes: 0 }
     }
 
-    /// Returns the next line with its line end, or nothing at the end of the input. Returns an incomplete
-    /// line if the line has more than `most` bytes.
+    /// Returns the next line including its newline, or an empty slice at EOF. A line longer than `most` bytes may be
+    /// returned incomplete.
     pub(crate) async fn next(&mut self, most: usize) -> io::Result<&[u8]> {
         let mut searched = 0;
         let length = loop {

@@ -1,8 +1,7 @@
 //! `kvctl`, the command-line client for `kvd`.
 //!
-//! The module `cli` defines the commands, `run` runs them, and each group of commands has its own
-//! module in `commands`. The module `exit` converts errors into messages and exit codes. The module `options` defines the
-//! options that many commands share.
+//! `cli` defines the commands, `run` dispatches them, and `commands` implements them. Shared options are in `options`,
+//! and `exit` converts errors into messages and exit codes.
 
 mod browsing;
 mod cli;
@@ -62,8 +61,7 @@ fn once(global: &Global, command: Command) -> Result<u8> {
         clients::close(global, [client]).await;
         Ok(code)
     });
-    // After an interrupt, a read of standard input may still be running. The shutdown of the
-    // runtime does not wait for this read.
+    // Do not wait for blocking tasks: after an interrupt, a read from standard input may still be pending.
     runtime.shutdown_background();
     done
 }

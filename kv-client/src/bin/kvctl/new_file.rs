@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
-/// The permissions of a new file. Only its owner can read it, because it contains the values of the store.
+/// Owner-only permissions, because the file contains the store's data.
 const FILE_MODE: u32 = 0o600;
 
 /// A temporary file in the directory of the final path. Dropping this value removes the temporary file.

@@ -59,27 +59,27 @@ pub(crate) struct Global {
         value_name = "FORMAT"
     )]
     pub(crate) output: Option<format::Format>,
-    /// The options of the shell, if the command is a line of the shell.
+    /// Set when the command runs inside `kvctl shell`.
     #[arg(skip)]
     pub(crate) shell: Option<ShellArgs>,
-    /// `kvctl` with the connection options of this command line.
+    /// The prefix for suggested commands: `kvctl` followed by the current connection options.
     #[arg(skip)]
     pub(crate) invocation: String,
 }
 
 impl Global {
-    /// Turns quoted arguments into a command for this cluster that the user can paste. It never contains a password.
+    /// Builds a ready-to-paste command for this cluster from shell-quoted arguments. Never includes a password.
     pub(crate) fn command(&self, arguments: &str) -> String {
         if self.shell.is_some() {
-            // A line of `kvctl shell` takes no connection options. With a leading `kvctl`, the line would also run
-            // in other shells, but against their default cluster.
+            // Commands in `kvctl shell` take no connection options. Omit `kvctl` too, so that pasting the line into a
+            // system shell cannot run it against the default cluster.
             return arguments.to_owned();
         }
         format!("{} {arguments}", self.invocation)
     }
 
-    /// Like [`Self::command`], with the connection options after the subcommand. Scripts search released messages
-    /// for phrases such as `kvctl upgrade finish`.
+    /// Like [`Self::command`], but puts the connection options after the subcommand, because existing scripts match
+    /// phrases such as `kvctl upgrade finish`.
     pub(crate) fn subcommand(&self, name: &str) -> String {
         if self.shell.is_some() {
             return name.to_owned();
@@ -87,13 +87,13 @@ impl Global {
         self.invocation.replacen("kvctl", &format!("kvctl {name}"), 1)
     }
 
-    /// Like [`Self::command`], for a command that starts with `kvctl`, as a node suggests it.
+    /// Adds the connection options to a `kvctl …` command suggested by a node; see [`Self::command`].
     pub(crate) fn with_connection(&self, command: &str) -> String {
         self.command(command.strip_prefix("kvctl ").unwrap_or(command))
     }
 
-    /// The timeout of a step that the command can do without, such as a diagnosis. It scales with `--timeout`, but
-    /// is shorter, so that a hung node does not double the duration of a command.
+    /// The timeout for optional steps, such as diagnosing a failure. It is a fraction of `--timeout`, so that a hung node
+    /// does not double a command's run time.
     pub(crate) fn grace(&self) -> Duration {
         (self.timeout / 5).max(MIN_GRACE).min(self.timeout)
     }
@@ -154,7 +154,7 @@ pub(crate) struct LoginArgs {
     /// Read the password from the first line of this file
     #[arg(long, global = true, env = "KV_PASSWORD_FILE", value_name = "FILE")]
     pub(crate) password_file: Option<PathBuf>,
-    /// The credentials, after the program has read the password.
+    /// Set once the password has been read.
     #[arg(skip)]
     pub(crate) credentials: Option<Credentials>,
 }

@@ -65,8 +65,7 @@ pub(crate) enum UserCommand {
 
 fn new_name(text: &str) -> Result<String, &'static str> {
     match text.contains(':') {
-        // A name cannot contain a colon, because HTTP Basic authentication puts a colon between the name and
-        // the password. `[RFC 7617 §2]`
+        // HTTP Basic authentication separates the name from the password with a colon. `[RFC 7617 §2]`
         true => Err("a name cannot contain a colon"),
         false => Ok(text.to_owned()),
     }
@@ -122,7 +121,6 @@ pub(crate) struct KeysArgs {
 }
 
 impl KeysArgs {
-    /// Returns the start and the end of the range.
     fn range(self) -> (Vec<u8>, Vec<u8>) {
         let Key(start) = self.key;
         let end = if self.prefix { prefix_end(&start) } else { [&start[..], &[0]].concat() };
@@ -138,7 +136,7 @@ pub(crate) async fn auth(client: &Client, command: AuthCommand) -> Result<()> {
     Ok(client.change_access(change).await?)
 }
 
-/// Returns the command that creates the missing prerequisite of `auth enable`.
+/// If `auth enable` failed because the root user or role is missing, returns the command that fixes it.
 pub(crate) fn remedy(global: &Global, error: &anyhow::Error) -> Option<String> {
     let Error::NotApplied(Cause::Refused(refused)) = error.downcast_ref()? else { return None };
     let command = match refused.problem {
@@ -156,7 +154,7 @@ async fn existing_roles(client: &Client, global: &Global, written: Vec<String>) 
     }
     let existing = client.access().await?.roles;
     let exists = |role: &str| role == ROOT || existing.iter().any(|(name, _)| name == role);
-    // The name of an existing role can start or end with a space.
+    // Try an exact match before trimming, because a role name may start or end with a space.
     let exact = |role: String| if exists(&role) { vec![role] } else { items([role]) };
     let roles: Vec<_> = written.into_iter().flat_map(exact).collect();
     if let Some(missing) = roles.iter().find(|role| !exists(role)) {
@@ -256,7 +254,7 @@ const fn rights(permission: &Permission) -> &'static str {
     }
 }
 
-/// Formats the keys of a permission as the user would type them for the command `role allow`.
+/// Formats a permission's key range as the user would type it for `role allow`.
 fn keys(Permission { start, end, .. }: &Permission) -> String {
     let first = format::cell(start);
     match end.strip_suffix(&[0]) {

@@ -22,8 +22,7 @@ use crate::options::Global;
 use crate::output;
 use background::BackgroundArgs;
 
-/// The warm-up period, whose requests are not measured. During the warm-up, the clients find the leader, and
-/// open their connections and sessions.
+/// Unmeasured warm-up period, in which clients find the leader and open their connections and sessions.
 const WARM_UP: Duration = Duration::from_millis(500);
 
 /// The longest latency that the histogram can represent, in microseconds.
@@ -89,7 +88,7 @@ struct Load {
     op: Operation,
     keys: u64,
     value_bytes: usize,
-    /// The time between two requests of one caller, if the rate is limited.
+    /// The interval between a caller's requests, if the rate is limited.
     interval: Option<Duration>,
     from: Instant,
     end: Instant,
@@ -98,7 +97,7 @@ struct Load {
 
 struct Tally {
     micros: Histogram<u64>,
-    /// The end of the last request that succeeded, or the start of the measurement.
+    /// When the last successful request finished; initially the start of the measurement.
     served_at: Instant,
     longest_gap: Duration,
     errors: u64,

@@ -23,7 +23,7 @@ const AUTHORITY_FILE: &str = "ca";
 /// The lifetime of the CA certificate.
 const CA_DAYS: u32 = 3650;
 
-/// Certificates are backdated by this time, so that a machine with a slow clock accepts them at once.
+/// How far certificates are backdated, so that a machine with a slow clock accepts them immediately.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -86,13 +86,14 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     let mut params = params(&name, names, days)?;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = usages;
-    // Strict verifiers, such as that of Python 3.13, require this extension.
+    // Strict verifiers, such as Python 3.13's, require this extension.
     params.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate()?;
     save(&dir, &name, &params.signed_by(&key, &issuer)?.pem(), &key)
 }
 
-/// Checks that the CA's name is [`CA_NAME`], the issuer of new certificates, and that it does not expire too soon.
+/// Checks that an existing CA has not expired and is named [`CA_NAME`], which new certificates list as their issuer.
+/// Warns if it expires within `days`.
 fn check_authority(dir: &Path, days: u32) -> Result<()> {
     let [path, _] = files(dir, AUTHORITY_FILE);
     let found = expiries_in(&path);

@@ -22,11 +22,11 @@ use crate::options::Global;
 /// An fsync that takes longer than this is reported as slow.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
-/// The latency above which a write stage (queue, disk, quorum or apply) is slow. The quorum stage is also allowed the
-/// network latency between voters.
+/// The latency above which a write stage (queue, disk, quorum or apply) is reported as slow. For the quorum stage, the
+/// network latency between voters is added to this threshold.
 const SLOW_STAGE: Duration = Duration::from_millis(20);
 
-/// A node counts as starved of CPU time if its timers often fire late by more than this time.
+/// A node is considered CPU-starved if its timer delay often exceeds this.
 const SLOW_TASK: Duration = Duration::from_millis(20);
 
 /// The round trips that must fit into the election timeout: the pre-vote and the vote.
@@ -38,8 +38,8 @@ const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// The largest tolerated difference between a node's clock and this machine's clock, in milliseconds.
 const MAX_CLOCK_SKEW: u64 = 1000;
 
-/// The minimum number of latency samples needed to compute a quantile. If a node records fewer samples while
-/// `doctor` runs, `doctor` uses all samples since the start of the node.
+/// The minimum sample count for a latency quantile. If a node records fewer during the measurement, all samples since it
+/// started are used.
 const MIN_SAMPLES: u64 = 10;
 
 /// The pause between two test writes.
@@ -59,7 +59,6 @@ pub(crate) struct DoctorArgs {
     seconds: u64,
 }
 
-/// A problem of the cluster.
 #[derive(Debug, PartialEq, Eq)]
 struct Finding {
     /// The name of the node, or `None` if the problem concerns the whole cluster.
@@ -88,7 +87,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     check_login(&before)?;
     let until = Instant::now() + Duration::from_secs(args.seconds);
     while Instant::now() < until {
-        // Errors are ignored, because the status of the nodes shows why writes fail.
+        // Ignore errors: the node statuses will show why writes fail.
         drop(client.delete_if(PROBE, Expect::Absent).await);
         sleep(PAUSE).await;
     }
@@ -101,7 +100,7 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
     let mut findings = unreachable(&after, &global.endpoints);
     if let Some(problem) = diagnosis::out_of_reach(&after) {
         let is_direct = |node: &StatusResult| node.status.is_ok() && node.reach == Reach::Direct;
-        // If this machine can reach members beyond its endpoints, it should be able to reach them all.
+        // Some members other than the endpoints are directly reachable, so the rest should be too.
         if after.iter().any(|node| is_direct(node) && !global.endpoints.contains(&node.address)) {
             let remedy = "Check the advertised client addresses, and the firewall.";
             findings.push(Finding::new(None, problem, remedy));
@@ -136,14 +135,14 @@ pub(crate) async fn doctor(client: &Client, global: &Global, args: DoctorArgs) -
 
 const LOOK_UP: &str = "Look up this message in troubleshooting.md.";
 
-/// Names the users whose passwords would not work after a move to etcd.
+/// Reports users whose passwords would stop working after a migration to etcd.
 async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding> {
     let users = locked_out_users(global, &endpoint?).await.filter(|users| !users.is_empty())?;
     Some(Finding {
         node: None,
         problem: format!("the passwords of these users would not work in etcd: {}", users.join(", ")),
         remedy:
-            "Set them again with kvctl user passwd, with at most 72 bytes. etcd checks only bcrypt hashes."
+            "Reset them with kvctl user passwd, using at most 72 bytes. etcd checks only bcrypt hashes."
                 .to_owned(),
     })
 }
@@ -169,7 +168,8 @@ fn unreachable(asked: &[StatusResult], endpoints: &[String]) -> Vec<Finding> {
     let failed = asked.iter().filter_map(|node| Some((&node.address, node.status.as_ref().err()?)));
     let finding = |(address, error): (&String, &NodeError)| {
         let (problem, remedy) = match &error.problem {
-            // Behind a port-forward, the address of a member that is down can lead to any node.
+            // Behind a port-forward, a stopped member's address may reach an unrelated node, so report a cluster mismatch
+            // only for explicit endpoints in that case.
             Problem::WrongCluster { found, expected } if !is_out_of_reach || endpoints.contains(address) => (
                 format!("belongs to cluster {found:032x}, but other nodes belong to cluster {expected:032x}"),
                 TWO_CLUSTERS,
@@ -199,8 +199,7 @@ fn pairs(before: Vec<StatusResult>, after: Vec<StatusResult>, own_clock_ms: &Ran
 }
 
 impl Measured {
-    /// Returns a quantile of the durations that the node has measured during this command. If there
-    /// are too few, uses all durations since the start of the node.
+    /// Returns a latency quantile over the measurement period, or since the node started if there are too few samples.
     fn quantile(&self, name: &str, quantile: f64) -> Duration {
         let none = Durations::default();
         let of = |status: &NodeStatus| status.durations.get(name).unwrap_or(&none).clone();
@@ -210,7 +209,6 @@ impl Measured {
         chosen.quantile(quantile).unwrap_or_default()
     }
 
-    /// Whether the process gets too little CPU time.
     fn is_starved(&self) -> bool {
         self.quantile(times::DELAY, 0.9) > SLOW_TASK
     }
@@ -220,7 +218,7 @@ impl Measured {
     }
 }
 
-/// Returns the problems of all nodes that have answered.
+/// Returns the findings for all nodes that responded.
 fn examine(nodes: &[Measured]) -> Vec<Finding> {
     let mut findings: Vec<_> = nodes.iter().flat_map(node_findings).collect();
     findings.extend(differences(nodes));
@@ -236,13 +234,13 @@ fn examine(nodes: &[Measured]) -> Vec<Finding> {
 fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
     let before = leader.before.members.iter().find(|before| before.node_id == member.node_id)?;
     let (has, commit_index) = (member.match_index?, leader.after.log.commit_index);
-    // A node that does not answer has its own finding, and one that has not started has no address.
+    // Skip unreachable nodes, which are reported separately, but include members that never started (no address).
     let is_known =
         member.client_address.is_empty() || nodes.iter().any(|node| node.after.node_id == member.node_id);
     (is_known && before.match_index == Some(has) && has < commit_index.min(leader.before.log.commit_index + 1)).then(|| Finding {
         node: Some(member.name.clone()),
         problem: format!(
-            "makes no progress: it has acknowledged no entry after {has} to the leader {}, which has committed entry {commit_index}",
+            "makes no progress: it is stuck at entry {has}, while the leader {} has committed entry {commit_index}",
             leader.after.name
         ),
         remedy: "Check that the node is running, that its disk works, and that it and the leader can reach each \
@@ -250,16 +248,16 @@ fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Opti
     })
 }
 
-/// Names the stage in which the writes of the leader spend most of their time, if that stage is slow.
+/// Reports the leader's slowest write stage, if it exceeds its threshold.
 fn slow_stage(leader: &Measured) -> Option<Finding> {
     let stages = [
         (times::QUEUE, "Give the leader more CPU time."),
         (times::DISK, "Use a faster disk on the leader."),
         (times::QUORUM, "Check the network, and the disks of the other voters."),
-        (times::APPLY, "Check the disk of the leader, and whether clients delete large ranges."),
+        (times::APPLY, "Check the leader's disk, and whether clients are deleting large ranges."),
     ];
     let measured = stages.map(|(stage, remedy)| (leader.quantile(stage, 0.5), stage, remedy));
-    // A quantile is the upper bound of its bucket, which is up to twice the measured time.
+    // Double the round-trip time, because histogram buckets can overstate a quantile by up to a factor of two.
     let distance = 2 * quorum_round_trip(&leader.after).min(allowed_round_trip(&leader.after));
     let limit = |stage: &str| if stage == times::QUORUM { SLOW_STAGE + distance } else { SLOW_STAGE };
     let (time, stage, remedy) = measured.into_iter().filter(|(time, stage, _)| *time > limit(stage)).max()?;
@@ -300,7 +298,7 @@ fn node_findings(node: &Measured) -> Vec<Finding> {
         "Use a faster disk, or move other workloads off this disk.",
     );
     let delay = node.quantile(times::DELAY, 0.9);
-    let problem = format!("the process gets too little CPU time: its task often runs {delay:.0?} late");
+    let problem = format!("the process gets too little CPU time: its tasks often run {delay:.0?} late");
     find(node.is_starved(), problem, "Give the node more CPU time, or move other workloads off its machine.");
     let needed = (2 * store.bytes).max(disk.size_bytes / 20);
     let problem = format!("the disk has only {} MB free", disk.free_bytes >> 20);
@@ -321,7 +319,7 @@ fn node_findings(node: &Measured) -> Vec<Finding> {
     );
     let Range { start, end } = node.own_clock_ms;
     let difference = start.saturating_sub(*clock_ms).max(clock_ms.saturating_sub(end));
-    let problem = format!("its clock differs from that of this machine by {difference} ms");
+    let problem = format!("its clock differs from this machine's by {difference} ms");
     let is_wrong = *clock_ms > 0 && difference > MAX_CLOCK_SKEW;
     find(is_wrong, problem, "Synchronise the clocks, for example with chrony.");
     findings
@@ -362,7 +360,7 @@ fn differences(nodes: &[Measured]) -> Vec<Finding> {
     findings
 }
 
-/// Returns a text such as "500ms on n1, 1s on n2" if `value` differs between the nodes.
+/// Returns a string such as "500ms on n1, 1s on n2" if `value` differs between the nodes.
 fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) -> Option<String> {
     let values = nodes.iter().filter_map(|node| Some((&node.after.name, value(&node.after)?)));
     let values: Vec<_> = values.collect();
@@ -371,13 +369,13 @@ fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) 
     (!is_equal).then(|| list.collect::<Vec<_>>().join(", "))
 }
 
-/// Examines the connection from the leader to a member. A slow round trip is not reported if either node gets
-/// too little CPU time, because such a node answers late even over a fast network.
+/// Checks the connection from the leader to a member. A slow round trip is not reported if either node is CPU-starved,
+/// because that delays responses even on a fast network.
 fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
     if member.lost_acknowledged {
         let problem =
             "the node lacks acknowledged entries: its disk lost data, or its directory is an old copy";
-        let remedy = "The leader sends the entries again. Check the disk, and replace it if this repeats.";
+        let remedy = "The leader will resend the entries. Check the disk, and replace it if this recurs.";
         return Some(Finding::new(Some(&member.name), problem.to_owned(), remedy));
     }
     let other = nodes.iter().find(|node| node.after.node_id == member.node_id);
@@ -388,7 +386,7 @@ fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> O
     (round_trip > allowed_round_trip(&leader.after)).then(|| Finding {
         node: Some(member.name.clone()),
         problem: format!(
-            "the network between {} and {} is slow: an answer takes {round_trip:.0?}",
+            "the network between {} and {} is slow: a round trip takes {round_trip:.0?}",
             leader.after.name, member.name
         ),
         remedy:

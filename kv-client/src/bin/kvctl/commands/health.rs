@@ -26,7 +26,7 @@ pub(crate) async fn health(global: &Global, args: &HealthArgs) -> Result<u8> {
             global.timeout,
             pages::request(&*connector, global, endpoint, path, "a healthy response"),
         );
-        match probe.await.context("no answer in time").flatten() {
+        match probe.await.context("the request timed out").flatten() {
             Ok(_) => println!("{} is {}", printable(endpoint), if args.ready { "ready" } else { "alive" }),
             Err(error) => {
                 eprintln!("error: {}", printable(&format!("{endpoint}{path}: {error:#}")));

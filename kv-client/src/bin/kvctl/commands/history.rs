@@ -43,7 +43,7 @@ pub(crate) struct HistoryArgs {
     freshness: ConsistencyArgs,
 }
 
-/// A revision as JSON. With several changed keys, `key` is their prefix.
+/// One revision in the JSON output. If it changed several keys, `key` is their common prefix.
 #[derive(Serialize)]
 struct Line<'a> {
     revision: u64,
@@ -66,7 +66,7 @@ pub(crate) async fn history(client: &Client, global: &Global, args: HistoryArgs)
     let mut next = Some(args.before.unwrap_or(u64::MAX));
     let mut oldest = 0;
     while let Some(before) = next.filter(|_| revisions.len() < wanted) {
-        // Nodes of 0.1.5 ignore the filter, so most rows of their pages are dropped here.
+        // Version 0.1.5 ignores `only_deletes`, so request full pages and also filter them here.
         let limit = if only_deletes { MOST_ROWS } else { MOST_ROWS.min(args.limit - revisions.len() as u64) };
         let query = format!("{subject}&before={before}&limit={limit}&only_deletes={only_deletes}");
         let page = reader.page::<Changes>(CHANGES_PATH, &query).await?;
@@ -143,7 +143,7 @@ fn row(found: &Revision) -> [String; 4] {
     [found.revision.0.to_string(), event(found.kind).to_owned(), key, value.unwrap_or_default()]
 }
 
-/// Returns the command that lists the deletes of the same keys.
+/// Returns the current command line with `--only-deletes` added.
 fn search_for_deletes(global: &Global, args: &HistoryArgs) -> String {
     let prefix = if args.prefix { " --prefix" } else { "" };
     let before = args.before.map(|revision| format!(" --before {revision}")).unwrap_or_default();
@@ -167,7 +167,7 @@ fn offer_undo(global: &Global, revisions: &[Revision]) {
         let undo = global.command(&format!("undo {}", shell_option("--namespace", name)));
         eprintln!("to undo the deletion of namespace {name}: {undo}");
     }
-    // Undoing only the last revision of a namespace would bring it back empty and terminating.
+    // Skip a namespace deletion: undoing just that revision would restore an empty, terminating namespace.
     if let Some(newest) = revisions.iter().find(|found| deletes(found))
         && deleted_namespace(newest).is_none()
         && let Some(undo) = &newest.undo
@@ -176,7 +176,8 @@ fn offer_undo(global: &Global, revisions: &[Revision]) {
     }
 }
 
-/// Kubernetes deletes one key per revision, so a multi-key revision is not a namespace deletion.
+/// Returns the namespace that this revision deleted, if any. Kubernetes deletes one key per revision, so multi-key
+/// revisions are ignored.
 fn deleted_namespace(found: &Revision) -> Option<&str> {
     let [only] = &found.first[..] else { return None };
     let name = str::from_utf8(&only.key.0).ok()?.strip_prefix(NAMESPACES)?;

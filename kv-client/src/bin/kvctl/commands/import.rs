@@ -28,10 +28,10 @@ pub(crate) use etcd::{EtcdArgs, follow};
 use etcdctl::Pair;
 use window::ByteWindow;
 
-/// The maximum length of a line, in bytes. JSON needs up to six bytes for each byte of the longest value.
+/// The maximum line length. Fits the largest value even if JSON escaping expands every byte to six.
 const MAX_LINE_BYTES: usize = 64 << 20;
 
-/// The size of the buffer for reads, in bytes.
+/// The read buffer size.
 const READ_BYTES: usize = 256 * 1024;
 
 #[derive(Debug, Args)]
@@ -68,7 +68,7 @@ enum Input {
 }
 
 impl Input {
-    /// Also returns the input size for the progress bar, if known.
+    /// Opens the input, and returns its size for the progress bar if known.
     async fn open(global: &Global, path: &Path, format: InputFormat) -> Result<(Self, Option<u64>)> {
         let name = || path.display().to_string();
         let file = if path == Path::new("-") {
@@ -140,14 +140,15 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
     println!("{summary}");
     if matches!(input, Input::Lines(Pairs { is_all_base64: true, .. })) && import.imported > 0 {
         eprintln!(
-            "hint: all keys and values look like base64, and were stored as that text. For the output of etcdctl get -w \
+            "hint: all keys and values look like base64, and were stored without decoding. For the output of etcdctl get -w \
              json, use --format etcdctl; in JSON lines, use key_b64 and value_b64"
         );
     }
     Ok(())
 }
 
-/// Falls back to a wide transaction, because the etcd API allows longer keys and values than a plain put.
+/// Writes a key. The etcd API allows larger keys and values than `Client::put`, so oversized pairs are sent with
+/// `Client::wide_transaction`.
 async fn put(client: &Client, key: &[u8], value: &[u8]) -> Result<(), kv_client::Error> {
     if key.len() <= MAX_KEY_BYTES && value.len() <= MAX_VALUE_BYTES {
         return client.put(key, value).await.map(drop);
@@ -167,7 +168,6 @@ async fn create(client: &Client, key: &[u8]) -> Result<bool, kv_client::Error> {
     Ok(response.value.succeeded)
 }
 
-/// The result of a put.
 struct Put {
     line: u64,
     key: Vec<u8>,
@@ -186,7 +186,7 @@ struct Import<'a> {
     backlog: ByteWindow,
     imported: u64,
     bytes: u64,
-    /// The first line whose put has failed, and its error.
+    /// The earliest line whose put failed, and its error.
     first_error: Option<(u64, kv_client::Error)>,
 }
 
@@ -225,7 +225,7 @@ impl Import<'_> {
         while self.puts.len() >= window || self.backlog.is_full() || self.keys.contains(&key) {
             self.finish_one().await;
         }
-        // Another put after a failure would make the command wait for a second timeout.
+        // Stop after a failure, or the command would wait for a second timeout.
         if self.first_error.is_some() {
             return;
         }
@@ -243,7 +243,7 @@ impl Import<'_> {
         });
     }
 
-    /// Waits until a put ends. Returns false if no put is in flight.
+    /// Waits for one put to finish. Returns false if none is in flight.
     async fn finish_one(&mut self) -> bool {
         let Some(joined) = self.puts.join_next().await else { return false };
         let put = joined.expect("a put neither panics nor is aborted");
@@ -269,7 +269,7 @@ impl Import<'_> {
     }
 }
 
-/// Reads the pairs of the input, and skips empty lines.
+/// Reads key-value pairs from the input, skipping empty lines.
 struct Pairs<R> {
     lines: Lines<R>,
     /// The remaining keys and values of the current line.
@@ -296,7 +296,7 @@ impl<R: AsyncBufRead + Unpin> Pairs<R> {
         let line = self.lines.next(MAX_LINE_BYTES).await?;
         ensure!(
             line.len() <= MAX_LINE_BYTES,
-            "the line is longer than {MAX_LINE_BYTES} bytes, which is more than any pair needs"
+            "the line is longer than {MAX_LINE_BYTES} bytes, too long for a valid key-value pair"
         );
         let mut rest = line;
         while let Some(pair) = jsonl::parse_next(&mut rest) {
@@ -309,7 +309,7 @@ impl<R: AsyncBufRead + Unpin> Pairs<R> {
     }
 }
 
-/// Names the cause of an error if the input has another encoding, or is JSON with another layout.
+/// Replaces a parse error with a more helpful one if the input has the wrong encoding or JSON layout.
 fn explain(line: &[u8], error: jsonl::LineError) -> anyhow::Error {
     match checked(line).map(str::trim) {
         Err(encoding) => encoding.into(),
@@ -323,7 +323,7 @@ fn explain(line: &[u8], error: jsonl::LineError) -> anyhow::Error {
         }
         Ok("{") => {
             anyhow!(
-                "not a pair: the object spans several lines (expected one): convert the input with jq -c ."
+                "not a pair: the object spans several lines: convert the input with jq -c ."
             )
         }
         Ok(_) => error.into(),

@@ -59,7 +59,7 @@ pub(crate) fn time_to_live(text: &str) -> Result<Duration, humantime::DurationEr
     text.parse().map(Duration::from_secs).or_else(|_has_unit| humantime::parse_duration(text))
 }
 
-/// Parses the id of a lease.
+/// Parses a hexadecimal lease ID.
 pub(crate) fn id(text: &str) -> Result<u64, String> {
     u64::from_str_radix(trim(text), 16).map_err(|error| format!("expected a hexadecimal lease ID: {error}"))
 }

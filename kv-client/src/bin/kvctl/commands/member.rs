@@ -115,8 +115,8 @@ async fn promote(client: &Client, global: &Global, args: PromoteArgs) -> Result<
     tell(global, &member.name, &member.node_id, "voter", index)
 }
 
-/// Like [`Client::change_members`], but succeeds if the members already match. They can change after `kvctl` has read them:
-/// a member announces its new addresses itself, and the leader promotes learners.
+/// Like [`Client::change_members`], but treats a no-op as success. The change may have happened since `kvctl` read the
+/// membership, because members announce their own new addresses and the leader promotes learners.
 async fn change(client: &Client, changes: Vec<MemberChange>, force: bool) -> Result<Option<u64>, Error> {
     match client.change_members(changes, force).await {
         Err(Error::NotApplied(Cause::Refused(refused)))

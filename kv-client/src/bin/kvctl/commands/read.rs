@@ -79,8 +79,7 @@ pub(crate) async fn get(client: &Client, global: &Global, args: GetArgs) -> Resu
     }
 }
 
-/// Prints the bytes of a value. On a terminal and in the shell, also prints a line end, so that the
-/// next output starts on a new line.
+/// Prints a single value, with a trailing newline on a terminal or in `kvctl shell`.
 async fn one(client: &Client, global: &Global, key: Vec<u8>) -> Result<()> {
     let Some(found) = client.get(&key).await?.value else {
         return Err(KeyNotFound(key).into());
@@ -140,7 +139,7 @@ fn row(record: &Record) -> [String; 4] {
     [format::cell(key), format::cell(value), meta.mod_revision.to_string(), meta.version.to_string()]
 }
 
-/// Prints the key, a tab, the value and a line end.
+/// Prints the key and value on one line, separated by a tab.
 fn raw(out: &mut impl Write, record: &Record, keys_only: bool) -> io::Result<()> {
     out.write_all(&output::field(&record.key))?;
     if !keys_only {

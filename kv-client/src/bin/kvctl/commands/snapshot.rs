@@ -48,8 +48,8 @@ pub(crate) async fn snapshot(global: &Global, command: SnapshotCommand) -> Resul
     Err(error)
 }
 
-/// Returns the users who could not log in to an etcd that restores a snapshot of the node at `endpoint`. Returns
-/// `None` if the node does not tell: it is down or has an older program, or the user is not root.
+/// Returns the users who would be unable to log in if this node's snapshot were restored into etcd. Returns `None` if the
+/// node is down or runs an older release, or if the caller is not root.
 pub(crate) async fn locked_out_users(global: &Global, endpoint: &str) -> Option<Vec<String>> {
     timeout(global.timeout, pages::json(global, endpoint, "/snapshot/locked-out-users")).await.ok()?
 }

@@ -20,7 +20,7 @@ use crate::output;
 /// The number of hash digits that the table shows.
 const HASH_DIGITS: usize = 8;
 
-/// A node of the cluster in the output.
+/// One node's row in the output.
 #[derive(Debug)]
 struct Row {
     name: Option<String>,
@@ -36,9 +36,8 @@ struct Mismatch {
     hashes: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// Requests the status of the endpoints and of all members that the endpoints list. The exit code shows
-/// whether the cluster has a leader, whether the states are equal, and whether all nodes belong to one
-/// cluster. A node that is down changes only the table, and not the exit code.
+/// Prints the status of the endpoints and every member they list. Exits with 0 if there is a leader, the state hashes
+/// match and all nodes belong to one cluster, even if some nodes are down.
 pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     let asked = ask_all_directly(client, global).await;
     check_login(&asked)?;
@@ -71,7 +70,7 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
         eprintln!("note: {note}");
     }
     if has_leader {
-        // Behind a port-forward, the address of a member that is down can lead to any node.
+        // Behind a port-forward, a stopped member's address may reach an unrelated node, so check only the endpoints.
         let counts = |row: &&Row| out_of_reach.is_none() || global.endpoints.contains(&row.client_address);
         return Ok(of_one_cluster(rows.iter().filter(counts)));
     }
@@ -225,7 +224,6 @@ fn cells(row: &Row) -> [String; 11] {
     ]
 }
 
-/// Returns the text for the role of a node.
 fn role(status: &NodeStatus) -> &'static str {
     let own = status.members.iter().find(|member| member.node_id == status.node_id);
     match status.role {

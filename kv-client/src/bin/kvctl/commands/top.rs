@@ -38,7 +38,7 @@ enum Measure {
     Watches,
 }
 
-/// Where each table is in the JSON report.
+/// JSON pointers to the tables in the report.
 const TABLES: [&str; 4] = ["/store/prefixes", "/prefixes", "/clients", "/connections"];
 
 pub(crate) async fn top(client: &Client, global: &Global, args: TopArgs) -> Result<()> {
@@ -57,10 +57,10 @@ pub(crate) async fn top(client: &Client, global: &Global, args: TopArgs) -> Resu
     Ok(())
 }
 
-/// Returns the report of the first endpoint that has one. Each node reports on the whole cluster.
+/// Fetches the report from the first endpoint that can serve it. Any node reports on the whole cluster.
 async fn ask(client: &Client, global: &Global, limit: u8) -> Result<Value> {
     let (connector, path) = (connector(&global.tls)?, format!("/top?limit={limit}"));
-    // A report can be slow, so a status request detects a hung node instead.
+    // Find a responsive node with a quick status request first, because a slow report looks like a hung node.
     let statuses = global
         .endpoints
         .iter()
@@ -105,7 +105,7 @@ fn rows(table: &Value) -> impl Iterator<Item = &Value> {
     table.as_array().into_iter().flatten()
 }
 
-/// The value of a measure, which is a number or a rate.
+/// Reads a numeric cell, which is either a plain number or an object with a `per_second` rate.
 fn number(measure: &Value) -> f64 {
     measure.get("per_second").unwrap_or(measure).as_f64().unwrap_or(0.0)
 }

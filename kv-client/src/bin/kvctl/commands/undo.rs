@@ -1,8 +1,8 @@
 //! `kvctl undo`: writes earlier values back into the running cluster. The unwanted changes are the *mistake*. A
 //! *plan* reverses them with one *step* per key.
 //!
-//! A `source` turns the history or the backup into a stream of steps. A dry run only prints them. With `--yes`, all
-//! steps go to a `plan_file` before the first write, because the undo's own writes can compact the history.
+//! The `source` module turns the history or the backup into a stream of steps. A dry run only prints them. With `--yes`,
+//! they are first saved to a plan file, because the undo's own writes can trigger compaction of that history.
 
 /// Like `eprintln!`, but a closed terminal or pipe does not stop the undo.
 macro_rules! say {
@@ -42,7 +42,7 @@ struct Undo<'a> {
     client: &'a Client,
     global: &'a Global,
     request: Request,
-    /// `None` if no node has returned its status.
+    /// `None` if no node responded to the status request.
     cluster_id: Option<String>,
     /// The location of the continuous backup.
     backup: Option<OsString>,
@@ -50,7 +50,7 @@ struct Undo<'a> {
 
 pub(crate) async fn undo(client: &Client, global: &Global, args: UndoArgs) -> Result<()> {
     let request = Request::try_from(args)?;
-    // This read checks the connection and the permissions before the long work begins.
+    // Fail early on connection or permission errors, before the slow planning starts.
     newest_revision(client, &request.selection.range()).await?;
     let asked = ask_all(client, global).await;
     let statuses = || asked.iter().flat_map(|node| &node.status);

@@ -37,18 +37,18 @@ pub(crate) struct Trial {
     cluster_version: u32,
     /// The cluster version after the upgrade.
     newest_version: u32,
-    /// The names of the nodes that have the setting.
+    /// The names of the nodes that hold the version back with `--upgrade-trial`.
     held_by: BTreeSet<String>,
 }
 
 impl Trial {
     /// Returns `None` unless a node is holding the cluster version below what its binary supports.
     pub(crate) fn of<'a>(nodes: impl Iterator<Item = &'a NodeStatus> + Clone) -> Option<Self> {
-        // A node that lags, or that waits to be added, has an older version.
+        // Take the maximum, because a node that is lagging or has not joined yet reports an older version.
         let cluster_version = nodes.clone().map(|node| node.cluster_version).max()?;
         let holders = nodes.filter(|node| {
-            // A node that ran without the setting holds the version back only after it retracts the version it
-            // reported.
+            // A node that previously ran without `--upgrade-trial` may have announced the new version. It holds the
+            // upgrade back only once it has retracted that announcement.
             let holds = |member: &MemberStatus| {
                 member.node_id == node.node_id && member.newest_version <= cluster_version
             };
@@ -76,7 +76,7 @@ fn has_setting(node: &NodeStatus) -> bool {
     node.shared_settings.get(SETTING).is_some_and(|value| value == "true")
 }
 
-/// Tells whether an upgrade that is under way can be rolled back. `finish` is the command that ends a trial.
+/// Returns a notice on whether an ongoing upgrade can be rolled back. `finish` is the command that ends a trial.
 pub(crate) fn notice<'a>(
     nodes: impl Iterator<Item = &'a NodeStatus> + Clone,
     finish: &str,
@@ -85,7 +85,7 @@ pub(crate) fn notice<'a>(
         return Some(trial.describe(finish));
     }
     let upgraded = nodes.clone().max_by_key(|node| (node.newest_version, node.cluster_version))?;
-    // The configuration also has the version of a member that is stopped for its upgrade.
+    // For a member that is stopped for its upgrade, use the version recorded in the membership.
     let is_old = |member: &&MemberStatus| {
         let running = nodes.clone().find(|node| node.node_id == member.node_id);
         running.map_or(member.newest_version, |node| node.newest_version) < upgraded.newest_version
@@ -116,7 +116,7 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
         };
         let changes = leader.members.iter().map(raise).collect::<Result<_, _>>()?;
         let changed = client.change_members(changes, false).await;
-        // The version shows the result even if the reply is lost, or another operator was faster.
+        // Judge success by the cluster version, since the reply may be lost or another operator may have raised it.
         if Roster::of(client, global).await?.leader.cluster_version < version {
             changed?;
             return Err(
@@ -137,7 +137,7 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
 
 /// Returns the newest cluster version that the running binaries support, if all members agree.
 fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, TrialContinues> {
-    // No member can raise the version alone, so those that do not answer make no difference here.
+    // If no reachable node supports a newer version, it cannot be raised, whatever the unreachable nodes run.
     if !nodes.is_empty() && nodes.iter().all(|node| node.newest_version <= leader.cluster_version) {
         return Ok(leader.cluster_version);
     }
@@ -148,7 +148,7 @@ fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, Tria
                 "" => format!("{name} has not started, so its kvd version is unknown: start or remove that member"),
                 address => format!(
                     "{name} does not answer at {address}, so its kvd version is unknown: start that member, or run \
-                     the command on a machine that reaches it"
+                     the command from a machine that can reach it"
                 ),
             })
         })?;

@@ -102,7 +102,7 @@ pub(crate) async fn put(client: &Client, global: &Global, args: PutArgs) -> Resu
             Err(error @ (Error::NotApplied(_) | Error::Rejected(_))) => error.into(),
             Err(possibly_applied) => return Err(possibly_applied.into()),
         };
-        // The lease has no keys, and ends by itself if this fails.
+        // Revoke the unused lease. If this fails, it will expire anyway.
         drop(client.clone().with_deadline(global.grace()).revoke_lease(lease).await);
         return Err(error);
     }

@@ -16,7 +16,7 @@ use super::{Reach, StatusResult, answers, newest};
 use crate::options::{Global, MIN_GRACE};
 use crate::pages;
 
-/// How long a node waits for a silent peer before it reports the statuses of the others.
+/// How long a relaying node waits for an unresponsive peer before returning the statuses it has.
 const PEER_STATUS_TIME: Duration = Duration::from_secs(1);
 
 /// Returns the status of the endpoints and of the members that they list, by whichever route is faster.
@@ -26,8 +26,8 @@ pub(crate) async fn ask_all(client: &Client, global: &Global) -> Vec<StatusResul
     survey.finish()
 }
 
-/// Like [`ask_all`], for a command that reports on the client addresses. Each running member gets the whole
-/// `--timeout` to answer at its own address.
+/// Like [`ask_all`], but waits the full `--timeout` for each running member to respond at its own client address. Used by
+/// commands that report whether those addresses are reachable.
 pub(crate) async fn ask_all_directly(client: &Client, global: &Global) -> Vec<StatusResult> {
     let mut survey = Survey::start(client, global);
     survey.gather(global.grace()).await;
@@ -40,10 +40,10 @@ struct Survey<'a> {
     global: &'a Global,
     began: Instant,
     requests: JoinSet<StatusResult>,
-    /// The addresses of `requests`.
+    /// The addresses with a request in flight.
     pending: BTreeSet<String>,
     nodes: Vec<StatusResult>,
-    /// The statuses that a node has collected over the peer ports.
+    /// Statuses that a reachable node collected from its peers on our behalf.
     relayed: Vec<NodeReport>,
 }
 
@@ -92,8 +92,8 @@ impl<'a> Survey<'a> {
         while self.receive().await {}
     }
 
-    /// Waits for the first member to respond, and gives the others the same time again plus `grace`. Then requests
-    /// the missing statuses through a member.
+    /// Waits for the first member to respond, then as long again plus `grace` for the rest. Any statuses still missing
+    /// are requested through a reachable member.
     async fn gather(&mut self, grace: Duration) {
         while newest(&self.nodes).is_none() && self.receive().await {}
         _ = timeout(self.began.elapsed() + grace, self.receive_all()).await;
@@ -104,7 +104,7 @@ impl<'a> Survey<'a> {
             Some(relayed) => self.relayed = relayed,
             None => self.receive_all().await,
         }
-        // Takes the results that have arrived meanwhile.
+        // Collect any results that arrived in the meantime.
         _ = timeout(Duration::ZERO, self.receive_all()).await;
     }
 
@@ -133,7 +133,7 @@ impl<'a> Survey<'a> {
             .any(|member| self.pending.contains(&member.client_address) && self.report_of(member).is_some())
     }
 
-    /// Replaces the failures at the client addresses of members whose status is available in another way.
+    /// Returns the results. Where a member's client address failed, uses its status from another route if available.
     fn finish(mut self) -> Vec<StatusResult> {
         let waited = Duration::from_secs(self.began.elapsed().as_secs());
         for address in std::mem::take(&mut self.pending) {
@@ -141,7 +141,7 @@ impl<'a> Survey<'a> {
             self.nodes.push(StatusResult::new(address, Err(error), Reach::Direct));
         }
         let missed = self.missed();
-        // A timeout suggests a port-forward only if some member answers at an address that is not its own.
+        // Attribute timeouts to a port-forward only if some member responded at an address other than its own.
         let is_forwarded =
             answers(&self.nodes).any(|status| missed.iter().any(|member| member.node_id == status.node_id));
         for member in missed {
@@ -164,7 +164,7 @@ fn has_timed_out(node: &StatusResult) -> bool {
     })
 }
 
-/// Returns the statuses that the member with the newest log gets over the peer ports.
+/// Asks the most up-to-date member to collect its peers' statuses.
 async fn relayed_statuses(global: &Global, nodes: &[StatusResult]) -> Option<Vec<NodeReport>> {
     #[derive(Deserialize)]
     struct Page {

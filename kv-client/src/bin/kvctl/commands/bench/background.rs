@@ -18,7 +18,7 @@ use crate::options::Global;
 
 const TTL: Duration = Duration::from_secs(60);
 
-/// The number of sessions, leases or watches that the load opens at the same time.
+/// How many sessions, leases or watches are opened concurrently.
 const MAX_CONCURRENCY: usize = 64;
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -110,7 +110,7 @@ impl BackgroundArgs {
 }
 
 impl Background {
-    /// Stops the load. Returns an error if the load has failed during the measurement.
+    /// Stops the load. Returns an error if it failed during the measurement.
     pub(super) async fn stop(self) -> Result<()> {
         drop(self.stop);
         self.thread.await?

@@ -1,13 +1,12 @@
 //! `kvctl import --from-etcd`: copies a running etcd, and mirrors its changes until the operator switches clients to
 //! the new cluster.
 //!
-//! Leases keep their ids, so the clients can renew them at the new cluster after the switch. Until
-//! then, the module `leases` renews each copied lease for as long as the original exists in etcd.
+//! Leases keep their ids, so clients can renew them on the new cluster after the cutover. Until then, the `leases` module
+//! renews each copied lease for as long as the original exists in etcd.
 //!
-//! The new cluster starts at a much higher revision than etcd's. After the switch, a client may
-//! resume a watch at a revision that it got from etcd. The new cluster reports that revision as
-//! compacted, so the client reads the keys again instead of silently missing changes. The module `revisions` keeps
-//! the revisions instead.
+//! The new cluster starts at a much higher revision than etcd's. If a client resumes a watch from an etcd revision after
+//! the cutover, that revision is reported as compacted, so the client rereads the keys instead of silently missing
+//! changes. With `--keep-revisions`, etcd's revisions are preserved; see the `revisions` module.
 
 mod leases;
 mod metered;
@@ -34,20 +33,18 @@ use crate::signals::Signals;
 use leases::Leases;
 use source::Source;
 
-/// The maximum number of changes in one transaction. The import also starts a new transaction before the size
-/// of the current one exceeds [`MAX_BATCH_BYTES`].
+/// The maximum number of changes per transaction. Transactions are also limited to [`MAX_BATCH_BYTES`].
 const MAX_BATCH_CHANGES: usize = 100;
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
-/// The import assumes that a key belongs to no lock or election if its value has more bytes than this; see
-/// [`is_candidate`].
+/// The largest value that a lock or election key is assumed to have; see [`is_candidate`].
 const CANDIDATE_BYTES: usize = 4 << 10;
 
-/// The pause between two checks for leases that have ended in etcd.
+/// How often to check for leases that no longer exist in etcd.
 const LEASE_CHECK: Duration = Duration::from_secs(1);
 
-/// The new cluster starts at etcd's current revision plus this number. So the new cluster reuses none
-/// of etcd's revisions, unless etcd makes this many changes during the import.
+/// How far ahead of etcd's current revision the new cluster starts. Their revisions cannot overlap unless etcd makes this
+/// many changes during the import.
 const SKIPPED: u64 = 1_000_000_000;
 
 /// The maximum number of attempts for a transaction that fails because a copied lease has expired.
@@ -153,20 +150,19 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
 /// Checks that the new cluster has the same data as etcd. `copied` is the last etcd revision that the import
 /// has copied.
 async fn finish(mirror: &mut Mirror<'_>, copied: i64) -> Result<u8> {
-    // So far, the import has copied only the leases that have keys. It now copies the others too, because a
-    // client may attach keys to them after the switch.
+    // So far only leases with keys have been copied. Copy the rest, because a client may attach keys to them after the
+    // cutover.
     for lease in mirror.source.leases().await? {
         mirror.adopt(lease).await?;
     }
     let compared = compare(&mut mirror.source, mirror.client, copied, false).await;
-    // An expired lease is reported before any error in `compared`. The expiry deletes keys, so it would be
-    // the cause of a difference between the clusters.
+    // Report an expired lease first: expiry deletes keys, which would explain a mismatch in `compared`.
     mirror.check_leases().await?;
     let (keys, newest) = (compared?, mirror.source.revision().await?);
     ensure!(
         newest == copied,
         "the new cluster has the {keys} keys of revision {copied}, but etcd has reached revision {newest} since then: \
-         either a client still writes to etcd, or leases have expired. See the missing changes with \
+         either a client is still writing to etcd, or leases have expired. See the missing changes with \
          etcdctl watch --prefix '' --rev {}",
         copied + 1
     );
@@ -303,8 +299,7 @@ impl Mirror<'_> {
         if self.leases.contains(id) {
             return Ok(());
         }
-        // If the lease has just ended in etcd, the copy gets a short TTL. etcd reports the deletion of the lease's
-        // keys later.
+        // If the lease is already gone from etcd, use a short TTL. The delete events for its keys will follow.
         let ttl = self.source.granted_ttl(id).await?.unwrap_or(LEASE_CHECK);
         match self.client.grant_lease(id.cast_unsigned(), ttl).await {
             // `LeaseExists` is harmless: an earlier attempt to import has already created the lease.

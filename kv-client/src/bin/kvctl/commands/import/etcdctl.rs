@@ -19,7 +19,7 @@ pub(super) type Pair = (Vec<u8>, Option<Vec<u8>>);
 /// How many parsed pairs may be queued. Each can be megabytes long.
 const BUFFERED_PAIRS: usize = 16;
 
-/// Returns the pairs of all responses in the input. An error is the last item.
+/// Streams the key-value pairs from every response in the input. The stream ends after the first error.
 pub(super) fn pairs(input: impl Read + Send + 'static) -> Receiver<Result<Pair>> {
     let (sender, receiver) = channel(BUFFERED_PAIRS);
     std::thread::spawn(move || {
@@ -40,7 +40,7 @@ pub(super) fn pairs(input: impl Read + Send + 'static) -> Receiver<Result<Pair>>
     receiver
 }
 
-/// Converts the input to UTF-8 without byte order marks. Concatenated files have a mark before each response.
+/// Converts the input to UTF-8 and strips all byte order marks, since concatenated files may contain several.
 struct Text<R> {
     input: R,
     decoder: Decoder,
@@ -48,7 +48,7 @@ struct Text<R> {
 }
 
 impl<R: BufRead> Text<R> {
-    /// Returns nothing only at the end of the input.
+    /// Decodes the next chunk. An empty result means end of input.
     fn next_piece(&mut self) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
         loop {
@@ -76,7 +76,7 @@ impl<R: BufRead> Read for Text<R> {
     }
 }
 
-/// etcdctl leaves out an empty value.
+/// A pair in etcdctl's output, which omits `value` when it is empty.
 #[derive(Deserialize)]
 struct KeyValue {
     key: Binary,
@@ -132,7 +132,7 @@ impl<'de> Visitor<'de> for KeyValues<'_> {
         let send = |key, value| {
             self.0.blocking_send(Ok((key, value))).map_err(|_closed| A::Error::custom("the import has ended"))
         };
-        // Until a value appears, keys with empty values cannot be told from `--keys-only` output.
+        // Buffer keys until the first value appears: before that, empty values look the same as `--keys-only` output.
         let mut undecided = Vec::new();
         let mut has_values = false;
         while let Some(KeyValue { key, value }) = pairs.next_element()? {

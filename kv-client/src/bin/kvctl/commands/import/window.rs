@@ -1,17 +1,17 @@
 //! Congestion control for imports: adapts the bytes in flight (the *backlog*) to the available bandwidth.
 //!
-//! A backlog beyond what the slowest link carries in a few seconds adds no throughput. It only delays the writes of
-//! other clients, and has to be sent again after a leader change.
+//! Queueing more than a few seconds of data on the slowest link adds no throughput. It only delays other clients' writes,
+//! and must be resent after a leader change.
 
 use std::time::Duration;
 
 const MIN_BYTES: usize = 256 << 10;
 const MAX_BYTES: usize = 32 << 20;
 
-/// Longer than the round trips of any write, so that only queueing shrinks the window.
+/// The put latency above which the window shrinks. Well above network latency, so only queueing exceeds it.
 const TARGET_LATENCY: Duration = Duration::from_secs(2);
 
-/// The bytes of the puts in flight, and their limit.
+/// Tracks and limits the bytes in flight.
 pub(super) struct ByteWindow {
     limit: usize,
     in_flight: usize,
@@ -31,8 +31,8 @@ impl ByteWindow {
         self.in_flight += bytes;
     }
 
-    /// The limit doubles with each window of fast puts, and halves with each window of slow ones. A limit that
-    /// is mostly unused does not grow, because the latency says nothing about it.
+    /// Records a finished put. The limit doubles after a full window of fast puts and halves after a window of slow ones.
+    /// It grows only while at least half used, since light load does not test the link's capacity.
     pub(super) fn finish(&mut self, bytes: usize, latency: Duration) {
         if latency > TARGET_LATENCY {
             self.limit = self.limit.saturating_sub(bytes / 2).max(MIN_BYTES);

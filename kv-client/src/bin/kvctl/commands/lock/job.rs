@@ -1,5 +1,5 @@
-//! Runs the command of `kvctl lock`. The command must not outlive `kvctl`, because another machine
-//! can get the lock once `kvctl` has exited.
+//! Runs the child command for `kvctl lock`. It must not outlive `kvctl`, because another machine can acquire the lock
+//! once `kvctl` exits.
 //!
 //! A separate watchdog process stops the command and its descendants, even if `kvctl` is killed. The watchdog
 //! finds these processes by a marker: an inherited environment variable with a random name. It also looks for

@@ -13,7 +13,7 @@ use kv_client::{Client, NodeError, Problem};
 use super::{Force, Roster, WaitArgs, change, is_leaving, parse_id, tell, wait};
 use crate::options::Global;
 
-/// The maximum time to wait until a node that was just started answers.
+/// How long to wait for a newly started node to respond.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
@@ -81,8 +81,8 @@ pub(crate) enum AddError {
     #[error("cannot get the ID of the node at {client} ({problem}): start the node, or add --id")]
     Silent { client: String, problem: Problem },
     #[error(
-        "node {id} does not answer at {client} ({problem}), and a voter that never answers can cost the cluster its \
-         quorum: leave out --voter, so that the node becomes a voter after it has caught up; --force adds it anyway"
+        "node {id} does not answer at {client} ({problem}), and an unreachable voter can cost the cluster its quorum: \
+         leave out --voter to promote the node once it catches up, or use --force to add it anyway"
     )]
     Unconfirmed { client: String, id: String, problem: Problem },
     #[error("{name} is the name of member {id}: if that member has lost its data directory, run {replace}")]
@@ -159,7 +159,7 @@ struct Replacement {
     name: String,
     id: String,
     role: WishedRole,
-    /// The index of the entry that changed the members, or `None` if no change was necessary.
+    /// The log index of the membership change, or `None` if no change was needed.
     index: Option<u64>,
 }
 
@@ -235,7 +235,7 @@ const fn replacement_role(role: MemberRole) -> WishedRole {
     }
 }
 
-/// The description of a new node on the command line.
+/// A new node, as specified on the command line.
 struct Candidate {
     name: String,
     peer: String,
@@ -246,9 +246,8 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Requests the node's status and compares it with the command line. If the node does not
-    /// answer, but the command line contains the node's id, uses the values from the command line
-    /// without a check.
+    /// Builds the member to add, after checking the command-line values against the node's status. With `--id`, an
+    /// unreachable node is accepted unchecked unless `must_answer` is set.
     async fn wished(
         self,
         client: &Client,
@@ -277,8 +276,8 @@ impl Candidate {
         Ok(WishedMember { id, name, peer_address, client_address, newest_version, role })
     }
 
-    /// Requests the node's status. The node may still be starting, so failed connections are retried for up
-    /// to [`STARTUP_TIMEOUT`], adjusted to `--timeout`. With `--id`, the node need not run yet, and there is no retry.
+    /// Fetches the node's status. It may still be starting, so failed connections are retried for [`STARTUP_TIMEOUT`],
+    /// scaled with `--timeout`. There is no retry with `--id`, since the node need not be running.
     async fn asked(&self, client: &Client, global: &Global) -> Result<NodeStatus, NodeError> {
         let give_up = Instant::now() + STARTUP_TIMEOUT.max(global.grace()).min(global.timeout);
         loop {

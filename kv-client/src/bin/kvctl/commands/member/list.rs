@@ -16,7 +16,7 @@ use crate::output;
 
 const HEADER: [&str; 9] = ["NAME", "ID", "ROLE", "CLIENT", "PEER", "MATCH", "LAG", "HEARD", "VERSION"];
 
-/// Prints the list of members of the leader. If there is no leader, uses the list of the node with the latest term.
+/// Prints the leader's member list. Without a leader, uses the node with the highest term.
 pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     let asked = diagnosis::ask_all(client, global).await;
     diagnosis::check_login(&asked)?;
@@ -48,7 +48,7 @@ pub(crate) async fn list(client: &Client, global: &Global) -> Result<u8> {
     for member in best.members.iter().filter(|member| member.lost_acknowledged) {
         eprintln!(
             "ALARM: {} has lost entries that it had acknowledged: its disk lost synced data, or its data directory is an old \
-             copy. The leader sends the entries again; check the disk",
+             copy. The leader will resend the entries; check the disk",
             printable(&member.name)
         );
     }

@@ -11,7 +11,7 @@ use crate::diagnosis;
 use crate::exit::{NoLeader, NoSuchMember};
 use crate::options::Global;
 
-/// The pause before the next search for a leader.
+/// The poll interval while waiting for a leader.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The members of the cluster, as reported by the leader.
@@ -27,7 +27,7 @@ pub(crate) struct Roster {
 pub(crate) struct InvalidNodeId(String);
 
 impl Roster {
-    /// Polls the status of all nodes until it shows a working leader.
+    /// Polls all nodes until a working leader is found.
     pub(crate) async fn of(client: &Client, global: &Global) -> Result<Self> {
         let end = Instant::now() + global.timeout;
         loop {

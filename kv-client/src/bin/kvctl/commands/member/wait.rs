@@ -15,7 +15,7 @@ use crate::exit::NotFinished;
 use crate::options::Global;
 use crate::progress;
 
-/// The interval between two requests to the leader.
+/// How often to poll the leader.
 const POLL: Duration = Duration::from_millis(200);
 
 /// Waits until a promotable learner has become a voter.
@@ -74,7 +74,7 @@ fn show(bar: &ProgressBar, leader: &NodeStatus, member: &MemberStatus) {
     bar.set_message(printable(&CatchUpProgress { leader, member }.to_string()).into_owned());
 }
 
-/// The progress of a member as text.
+/// Displays a member's replication progress.
 struct CatchUpProgress<'a> {
     leader: &'a NodeStatus,
     member: &'a MemberStatus,

@@ -4,7 +4,7 @@ use std::str::Chars;
 
 const NOT_CLOSED: &str = "a quote is not closed on this line";
 
-/// Splits an operation. A quote has a meaning only at the start of a word.
+/// Splits an operation into words. Quotes are special only at the start of a word.
 pub(super) fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
@@ -28,7 +28,7 @@ const fn is_space(character: char) -> bool {
     character.is_ascii_whitespace()
 }
 
-/// Returns the content of the quotes at the start of `text`, and the text after them.
+/// Parses the quoted string at the start of `text`. Returns its contents and the remaining text.
 pub(super) fn quoted(text: &str) -> Result<(Vec<u8>, &str), String> {
     let mut characters = text.chars();
     let Some(quote @ ('"' | '\'' | '`')) = characters.next() else {

@@ -13,7 +13,7 @@ use crate::exit::InvalidScript;
 const COMPARISON: &str = "expected a comparison such as mod(\"key\") = \"0\"; an empty line comes before the \
  operations, even if there is no comparison";
 
-/// The number of lists in a transaction. An empty line ends each list.
+/// A transaction has three lists: comparisons, success operations and failure operations.
 pub(super) const LISTS: usize = 3;
 
 /// A transaction that owns its keys and values.
@@ -45,7 +45,7 @@ enum Step {
 }
 
 impl Script {
-    /// Parses a whole text. A line that starts with `#` is a comment.
+    /// Parses a complete script. Lines that start with `#` are comments.
     pub(super) fn parse(text: &str) -> Result<Self, InvalidScript> {
         let mut script = Self::default();
         let mut list = 0;
@@ -124,11 +124,11 @@ fn condition(line: &str) -> Result<Condition, String> {
         "!=" => Relation::NotEqual,
         "<" => Relation::Less,
         ">" => Relation::Greater,
-        other => return Err(format!("the relation is {other:?} (expected =, !=, < or >)")),
+        other => return Err(format!("unknown relation {other:?} (expected =, !=, < or >)")),
     };
     let (constant, rest) = quoted(rest.trim_start())?;
     if !rest.is_empty() {
-        return Err(format!("{rest:?} follows the comparison (expected the end of the line)"));
+        return Err(format!("unexpected {rest:?} after the comparison"));
     }
     let constant = match property.trim_end() {
         "val" | "value" => Constant::Value(constant),
@@ -137,7 +137,7 @@ fn condition(line: &str) -> Result<Condition, String> {
         "m" | "mod" => Constant::Number(Target::ModRevision(number(&constant)?)),
         "lease" => Constant::Number(Target::Lease(lease::id(&String::from_utf8_lossy(&constant))?)),
         other => {
-            return Err(format!("the property is {other:?} (expected value, version, create, mod or lease)"));
+            return Err(format!("unknown property {other:?} (expected value, version, create, mod or lease)"));
         }
     };
     Ok(Condition { key, relation, constant })
@@ -152,7 +152,7 @@ fn number(word: &[u8]) -> Result<u64, String> {
 #[derive(Default)]
 struct Arguments {
     operands: Vec<Vec<u8>>,
-    /// The names of the options, with their values. An option without a value has an empty one.
+    /// Option names and values. The value is empty for a boolean flag.
     options: Vec<(&'static str, Vec<u8>)>,
 }
 
@@ -204,13 +204,13 @@ impl Arguments {
         self.operands.first().cloned().ok_or_else(|| "the key is missing".to_owned())
     }
 
-    /// Returns the end of the range, or `None` for one key. An empty end includes the last key of the store.
+    /// Returns the range end, or `None` for a single key. An empty end means no upper bound.
     fn end(&self) -> Result<Option<Vec<u8>>, String> {
         match (self.operands.as_slice(), self.has("--prefix"), self.has("--from-key")) {
             ([_], false, false) => Ok(None),
             ([key], true, false) => Ok(Some(prefix_end(key))),
             ([_], false, true) => Ok(Some(Vec::new())),
-            // In etcd, an empty end means one key, and a 0 byte means no end.
+            // In etcd, an empty end means a single key, and a NUL byte means no upper bound.
             ([_, end], false, false) if end.is_empty() => Ok(None),
             ([_, end], false, false) if end == b"\0" => Ok(Some(Vec::new())),
             ([_, end], false, false) => Ok(Some(end.clone())),
@@ -228,7 +228,7 @@ fn step(line: &str) -> Result<Step, String> {
             let arguments = Arguments::of(words, &["--prefix", "--from-key"])?;
             Ok(Step::Delete { key: arguments.key()?, end: arguments.end()? })
         }
-        other => Err(format!("the operation is \"{}\" (expected put, get or del)", other.escape_ascii())),
+        other => Err(format!("unknown operation \"{}\" (expected put, get or del)", other.escape_ascii())),
     }
 }
 
@@ -278,10 +278,10 @@ mod tests {
             ("\n\n\n", 1, "no transaction"),
             ("put a b\n", 1, "an empty line comes before"),
             ("# comment\nmod(a) = \"0\"", 2, "a quoted string"),
-            ("mod(\"a\") >= \"0\"", 1, "the relation"),
+            ("mod(\"a\") >= \"0\"", 1, "unknown relation"),
             ("mod(\"a\") = \"x\"", 1, "not a number"),
-            ("mod(\"a\") = \"0\" or", 1, "follows"),
-            ("size(\"a\") = \"0\"", 1, "the property"),
+            ("mod(\"a\") = \"0\" or", 1, "after the comparison"),
+            ("size(\"a\") = \"0\"", 1, "unknown property"),
             ("\nput a b c", 2, "needs quotes"),
             ("\nput a b\nput \"c d", 3, "not closed"),
             ("\nget a --limit=1", 2, "not an option"),

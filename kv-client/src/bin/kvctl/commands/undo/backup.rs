@@ -1,5 +1,5 @@
-//! Plans an undo from the continuous backup. `kvd` reads that backup on this machine, so no member needs the memory for
-//! a second store.
+//! Plans an undo from the continuous backup. A local `kvd` subprocess reads the backup, so that no cluster member has to
+//! hold a second store in memory.
 
 use std::env;
 use std::ffi::OsStr;
@@ -74,7 +74,7 @@ struct Output {
 }
 
 impl Output {
-    /// Returns `None` only after `kvd` has succeeded. A failing `kvd` prints its own reason.
+    /// Parses the next line. Returns `None` once `kvd` exits successfully; on failure, `kvd` prints its own error.
     async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>> {
         if let Some(line) = self.lines.next_line().await? {
             return serde_json::from_str(&line).map(Some).context(UNREADABLE);

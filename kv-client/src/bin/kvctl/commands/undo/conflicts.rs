@@ -13,13 +13,13 @@ use kv_client::{Cause, Client, Error, Rejection, Watch};
 
 use super::history::compacted_before;
 
-/// The deletes in a range after a revision.
+/// Tracks the keys in a range that were deleted after a given revision.
 pub(super) struct LaterDeletes<'a> {
     client: &'a Client,
     range: RangeQuery,
     watch: Watch,
     has_lowest_key: bool,
-    /// The first delete of each key.
+    /// The revision at which each key was first deleted.
     deleted_at: BTreeMap<Bytes, u64>,
     has_warned: bool,
 }
@@ -40,7 +40,7 @@ impl<'a> LaterDeletes<'a> {
         }
     }
 
-    /// The number of deleted keys, and the last of their revisions.
+    /// Returns the number of deleted keys and the highest revision in `deleted_at`.
     pub(super) fn summary(&self) -> Option<(usize, u64)> {
         self.deleted_at.values().max().map(|last| (self.deleted_at.len(), *last))
     }
@@ -94,7 +94,7 @@ impl<'a> LaterDeletes<'a> {
     }
 }
 
-/// Remembers which leases have ended.
+/// Caches whether each lease has expired or been revoked.
 #[derive(Default)]
 pub(super) struct Leases(BTreeMap<u64, bool>);
 
@@ -107,7 +107,7 @@ impl Leases {
         };
         let has_ended = match client.show_lease(lease).await {
             Err(Error::Rejected(Rejection::LeaseUnknown { .. })) => true,
-            // The user may lack the permission to see the lease. The write checks each lease again.
+            // If the user may not inspect the lease, assume that it exists. The write checks it again.
             Ok(_) | Err(Error::NotApplied(Cause::Refused(_))) => false,
             Err(error) => return Err(error),
         };

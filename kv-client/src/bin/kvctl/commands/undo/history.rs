@@ -13,7 +13,7 @@ use super::newest_revision;
 use super::request::{AsOf, Request, Selection};
 use super::source::Steps;
 
-/// Returns the oldest available revision, if the error says that an earlier one is compacted.
+/// Extracts the oldest available revision from a compaction error.
 pub(super) fn compacted_before(error: &Error) -> Option<u64> {
     match error {
         Error::Rejected(Rejection::Compacted { oldest }) => Some(*oldest),
@@ -25,7 +25,7 @@ pub(super) fn compacted_before(error: &Error) -> Option<u64> {
     }
 }
 
-/// Compares the selected keys at `revision` with those at the end of the mistake.
+/// Plans an undo by diffing the selected keys between `revision` and `--as-of` (by default, the latest revision).
 pub(super) async fn plan_range(
     client: &Client,
     request: &Request,
@@ -50,7 +50,7 @@ pub(super) async fn plan_range(
     Ok((plan, steps.boxed_local()))
 }
 
-/// A scan whose next record can be inspected.
+/// A peekable scan.
 pub(super) struct Cursor {
     scan: Scan,
     pub(super) record: Option<Record>,
@@ -62,7 +62,7 @@ impl Cursor {
         Ok(Self { record: scan.next().await?, scan })
     }
 
-    /// Moves on, and returns the record at the previous position.
+    /// Returns the current record and advances to the next.
     pub(super) async fn advance(&mut self) -> Result<Option<Record>, Error> {
         Ok(std::mem::replace(&mut self.record, self.scan.next().await?))
     }
@@ -106,7 +106,7 @@ pub(super) async fn plan_namespace(
     Ok((plan, steps.err_into().boxed_local()))
 }
 
-/// Reads a namespace at a revision, or now if that is 0. Of other namespaces, only the keys are transferred.
+/// Streams a namespace's objects at `revision` (0 for the latest), without fetching other namespaces' values.
 pub(super) async fn objects(
     client: &Client,
     namespace: &Namespace,

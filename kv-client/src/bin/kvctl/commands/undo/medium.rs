@@ -11,8 +11,8 @@ const BLOCK_BYTES: usize = 1 << 20;
 
 pub(super) enum Medium {
     File(File),
-    /// Private mappings, which can be freed one by one. With an in-memory file instead, a node in the same container
-    /// would count the plan as its own memory, and compact the history that the undo is still reading.
+    /// Anonymous mappings that can be freed individually. An in-memory file would not do: a node in the same container
+    /// would count it as its own memory use, and compact the history that the undo is still reading.
     Memory(RefCell<Vec<Option<MmapMut>>>),
 }
 
@@ -32,7 +32,7 @@ impl Medium {
         Ok(())
     }
 
-    /// `offset` is at most the current length.
+    /// Writes `bytes` at `offset`, which must not exceed the current length.
     pub(super) fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut blocks = match self {
             Self::File(file) => return file.write_all_at(bytes, offset),
@@ -51,7 +51,7 @@ impl Medium {
         Ok(())
     }
 
-    /// Frees the memory of the bytes before `offset`. A file keeps them.
+    /// Frees the memory blocks before `offset`. Does nothing for a file.
     pub(super) fn release_before(&self, offset: u64) {
         if let Self::Memory(blocks) = self {
             let mut blocks = blocks.borrow_mut();

@@ -1,8 +1,8 @@
 //! Restores a deleted Kubernetes namespace.
 //!
-//! The API server refuses to create objects in a missing namespace. So the undo writes the Namespace last, and until then
-//! no controller can replace a missing object, such as a volume claim, with an empty one. Every transaction checks that
-//! the Namespace is still as the undo found it.
+//! The Namespace object is written last. Until it exists, the API server refuses to create objects in it, so no
+//! controller can replace a missing object, such as a volume claim, with an empty one. Every transaction checks that the
+//! Namespace key has not changed since the undo read it.
 
 mod advice;
 mod objects;
@@ -28,10 +28,10 @@ use crate::format;
 use advice::Advice;
 use objects::{Object, write_order};
 
-/// Lets running controllers see all objects before they may create new ones.
+/// Delay before writing the Namespace, so that controllers see the restored objects before they can create any.
 const CACHE_DELAY: Duration = Duration::from_secs(1);
 
-/// Lets running controllers react before the undo checks what has survived.
+/// Delay before verifying the restored objects, to give running controllers time to react.
 const CHECK_DELAY: Duration = Duration::from_secs(2);
 
 /// What happened to an object since the restore point.
@@ -42,7 +42,7 @@ enum State {
     Active,
     Terminating,
     Recreated,
-    /// It has changed, and encryption hides how.
+    /// It has changed, but is encrypted, so its state cannot be determined.
     Unknown,
 }
 
@@ -63,7 +63,7 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
     if state == State::Active {
         let missing = run.missing(plan.revision).await?;
         if missing.is_empty() {
-            say!("namespace {} already has all its objects of revision {}", namespace.name, plan.revision);
+            say!("namespace {} already has all its objects from revision {}", namespace.name, plan.revision);
             PlanFile::remove_finished(undo, &plan);
             return Ok(());
         }
@@ -104,7 +104,7 @@ fn position(objects: &[Object], key: &[u8]) -> Option<usize> {
 struct Run<'a> {
     undo: &'a Undo<'a>,
     namespace: &'a Namespace,
-    /// In the order of their keys, as in the plan.
+    /// Sorted by key, like the plan's steps.
     objects: Vec<Object>,
     /// The index of the Namespace in `objects`.
     own: usize,
@@ -140,8 +140,8 @@ impl Run<'_> {
         }
         let mut leases = Leases::default();
         for object in self.objects.iter_mut().filter(|object| object.action.is_some()) {
-            // An object that outlived its namespace is stuck terminating. In an active namespace, the object is in
-            // use.
+            // Overwrite an existing object only if its namespace is gone, which means it is stuck terminating. In an
+            // active namespace, the object is in use.
             if object.action == Some(Action::Revert) && state != State::Deleted {
                 object.action = Some(Action::Changed);
             } else if leases.has_ended(client, object.lease).await? {

@@ -1,4 +1,4 @@
-//! The file from which an undo streams its steps, and resumes after an interruption.
+//! The plan file, which stores an undo's steps and lets it resume after an interruption.
 //!
 //! ```text
 //! "kvundo1\n" | progress (u64) | header (JSON) | step (postcard) … | an empty record
@@ -27,7 +27,7 @@ const RECORD_HEAD_BYTES: u64 = 8;
 const PROGRESS_OFFSET: u64 = MAGIC.len() as u64;
 const HEADER_OFFSET: u64 = PROGRESS_OFFSET + RECORD_HEAD_BYTES + 8;
 
-/// The unit in which a plan is written.
+/// The write buffer size.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// The cluster and the keys to which a plan applies.
@@ -182,7 +182,7 @@ impl PlanFile {
         &self.header.plan
     }
 
-    /// Makes the plan undo the deletes through `revision` too, even those of keys that an earlier run has restored.
+    /// Also undoes deletes up to `revision`. Resets the progress, in case a restored key was deleted again.
     pub(super) const fn include_deletes_through(&mut self, revision: u64) {
         if self.header.plan.checked_through < revision {
             self.header.plan.checked_through = revision;
@@ -194,7 +194,7 @@ impl PlanFile {
         self.path.is_some()
     }
 
-    /// Whether the plan has the revisions that `request` names.
+    /// Whether the plan matches the revisions in `request`.
     pub(super) fn answers(&self, request: &Request) -> bool {
         let has_end = match request.as_of {
             Some(AsOf::Revision(as_of)) => as_of == self.plan().as_of,
@@ -212,8 +212,8 @@ impl PlanFile {
         _ = self.medium.write_at(&record, PROGRESS_OFFSET);
     }
 
-    /// Reads the steps in order, and marks the finished ones as skipped. This consumes a plan in memory, so that a node
-    /// in the same container gets the memory for the restored values.
+    /// Reads the steps in order, marking finished ones as skipped. An in-memory plan is freed as it is read, so that a
+    /// node in the same container can use that memory for the restored values.
     pub(super) fn steps(&self) -> impl Iterator<Item = Result<Step>> + use<> {
         let plan = self.clone();
         let mut offset = self.first_step;

@@ -166,8 +166,8 @@ impl Run<'_> {
     fn advise(&self, plan: &Plan) {
         if self.restored_locks > 0 {
             say!(
-                "warning: {} restored keys belong to locks or elections. A restored key of a released lock blocks \
-                 other clients until its lease ends: delete such keys again",
+                "warning: {} restored keys belong to locks or elections. Delete any whose lock was already released, or \
+                 they will block other clients until their leases end",
                 self.restored_locks
             );
         }
@@ -188,7 +188,7 @@ async fn mod_revision(cursor: &mut Cursor, key: &[u8]) -> Result<u64> {
     Ok(cursor.record.as_ref().filter(|record| record.key == key).map_or(0, |record| record.meta.mod_revision))
 }
 
-/// The key of a lock or a candidate ends with the ID of its lease.
+/// Whether the key looks like a lock or election key, which ends with its lease ID.
 fn is_lock(step: &Step) -> bool {
     step.lease != 0 && step.key.ends_with(format!("/{:x}", step.lease).as_bytes())
 }

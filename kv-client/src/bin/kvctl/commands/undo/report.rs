@@ -25,7 +25,7 @@ pub(super) struct Report<'a> {
     /// The command that applies or resumes the plan.
     command: String,
     out: BufWriter<Stdout>,
-    /// A closed or full output must not stop the undo, so its error waits until the end.
+    /// The first error writing to stdout. It is reported at the end, so that it does not interrupt the undo.
     printed: io::Result<()>,
     counts: [(Action, u64); Action::ALL.len()],
 }
@@ -41,7 +41,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Says how to recover from an interruption. Call this before the first write.
+    /// Prints how to resume after an interruption. Call this before the first write.
     pub(super) fn announce(&self, file: &PlanFile) {
         if file.is_durable() {
             say!("the plan is saved in {file}");
@@ -82,7 +82,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Ends the list of steps with their counts.
+    /// Flushes the list of steps and prints a count for each action.
     pub(super) fn summarise(&mut self) {
         if self.printed.is_ok() {
             self.printed = self.out.flush();

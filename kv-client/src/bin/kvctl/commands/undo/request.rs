@@ -18,7 +18,7 @@ use crate::value::Key;
 pub(super) const REGISTRY: &[u8] = b"/registry/";
 
 #[derive(Debug, Args)]
-// A repeated option replaces the earlier one, so that advice can be appended to a command.
+// The last occurrence of an option wins, so users can append a suggested option to their previous command.
 #[command(group = ArgGroup::new("moment"), args_override_self = true)]
 pub(crate) struct UndoArgs {
     /// The key
@@ -92,12 +92,12 @@ pub(super) enum Selection {
     Namespace(Namespace),
 }
 
-/// The state to return to, and where to read it.
+/// The restore point, and whether it is read from the history or the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Point {
     History(u64),
     Backup(u64),
-    /// Only `kvd` parses times.
+    /// A point in time, passed to `kvd` unparsed.
     Time(String),
     /// Just before a namespace's last deletion.
     BeforeDeletion,
@@ -146,7 +146,7 @@ impl TryFrom<UndoArgs> for Request {
                 Err(Usage("--namespace always undoes the whole deletion: remove --as-of"))
             }
             (_, Point::History(revision), Some(AsOf::Revision(as_of))) if as_of < revision => {
-                Err(Usage("--as-of is before --rev (expected the revision of the mistake, or a later one)"))
+                Err(Usage("--as-of is before --rev: use the revision of the last unwanted change, or a later one"))
             }
             (_, Point::History(_), Some(AsOf::Time(_))) => Err(Usage(
                 "--as-of must be a revision here: a time needs the continuous backup (--to-revision)",
@@ -204,7 +204,7 @@ impl Request {
             && (self.as_of.is_some() || matches!(self.point, Point::History(_)))
     }
 
-    /// The request that applies `plan`, even when a relative time or "now" has moved on.
+    /// Returns the request that applies `plan`, with relative times and "now" pinned to the plan's revisions.
     pub(super) fn applying(&self, plan: &Plan) -> Self {
         let mut request = self.dry_run_at(plan, plan.revision);
         request.applies = true;
@@ -214,7 +214,7 @@ impl Request {
         request
     }
 
-    /// A dry run for another revision in the source of `plan`.
+    /// Returns a dry-run request for `revision` that uses the same source (history or backup) as `plan`.
     pub(super) fn dry_run_at(&self, plan: &Plan, revision: u64) -> Self {
         let reads_backup = plan.is_from_backup() || self.from.is_some();
         let point = if reads_backup { Point::Backup(revision) } else { Point::History(revision) };
@@ -247,7 +247,7 @@ impl Request {
         words.extend(self.from.iter().map(|target| option("--from", target.as_bytes())));
         words.extend(self.plan_dir.iter().map(|dir| option("--plan-dir", dir.as_os_str().as_bytes())));
         words.extend(self.cluster_id.iter().map(|id| option("--cluster-id", id)));
-        // Scripts extract `--yes --as-of REVISION` from a dry run.
+        // Keep this order: scripts extract `--yes --as-of REVISION` from a dry run's output.
         if self.applies {
             words.push("--yes".to_owned());
         }

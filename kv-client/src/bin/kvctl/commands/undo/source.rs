@@ -11,7 +11,7 @@ use super::request::{AsOf, Point, Request};
 use super::{Undo, backup, history, newest_revision};
 use crate::exit::Kind;
 
-/// Steps in the order of their keys.
+/// A stream of steps, sorted by key.
 pub(super) type Steps = LocalBoxStream<'static, Result<Step>>;
 
 pub(super) struct Source {
@@ -26,7 +26,7 @@ impl Source {
         let request = &undo.request;
         let saved = PlanFile::list(undo).into_iter().filter(|file| file.answers(request));
         let saved = saved.max_by_key(|file| file.plan().as_of);
-        // Unless `--as-of` is fixed, a new plan can cover more changes than the saved plan.
+        // Unless the end revision is fixed, prefer a new plan, which may cover more changes than the saved one.
         let is_fixed =
             request.selection.namespace().is_some() || matches!(request.as_of, Some(AsOf::Revision(_)));
         let source = match saved {
@@ -74,8 +74,8 @@ impl Source {
     }
 }
 
-/// Whether a saved plan may replace a new plan: either the history is compacted, or no option can express the saved
-/// plan's end revision.
+/// Whether to resume a saved plan after planning failed. Allowed only without `--as-of`, if the history is compacted or
+/// the undo restores only deleted keys (no option can then select the saved plan's end revision).
 fn may_fall_back(request: &Request, error: &Error) -> bool {
     let is_compacted = error.downcast_ref().and_then(history::compacted_before).is_some();
     request.as_of.is_none() && (is_compacted || !request.reverts_puts())
@@ -113,7 +113,7 @@ async fn new_plan(undo: &Undo<'_>) -> Result<(Plan, Steps)> {
 }
 
 async fn before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<(Plan, Steps)> {
-    // The namespace may have been deleted again since those runs, so only the operator can choose their plans.
+    // Suggest saved plans instead of resuming them, because the namespace may have been deleted again since.
     for file in PlanFile::list(undo) {
         suggest_resuming(undo, &file);
     }
@@ -144,7 +144,7 @@ async fn before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<(Plan
     )))
 }
 
-/// Adds advice to the error of a read that came before the first write.
+/// Adds advice to an error from the planning phase, when nothing has been written yet.
 pub(super) fn explain(undo: &Undo<'_>, error: Error) -> Error {
     let Some(cause) = error.downcast_ref() else { return error };
     let Some(oldest) = history::compacted_before(cause) else {

@@ -19,15 +19,15 @@ const NAME_PREFIX: &str = "kvctl-undo-";
 const INCOMPLETE: &str = "part";
 const COMPLETE: &str = "plan";
 
-/// The free disk space that must remain for each byte of the plan. A node on the same disk writes the restored values to
-/// its log and to two snapshots.
+/// Disk space to leave free, as a multiple of the plan's size. A node on the same disk writes the restored values three
+/// times: to its log and to two snapshots.
 const DISK_RESERVE_FACTOR: u64 = 3;
 
-/// The most memory that must stay free in a container, for the buffers of the node and of `kvctl`.
+/// Upper bound on the container memory reserved for the node's and `kvctl`'s buffers.
 const MEMORY_RESERVE_BYTES: u64 = 32 << 20;
 
-/// A node counts tmpfs files in its container as its own memory, and compacts its history to make up for them. So a plan
-/// on tmpfs gets only this fraction of a memory limit.
+/// A plan on tmpfs may use at most the container's memory limit divided by this. A node in the same container counts
+/// tmpfs files as its own memory use, and would compact its history to compensate.
 const TMPFS_DIVISOR: u64 = 64;
 
 const COPY_BYTES: u64 = 1 << 20;
@@ -49,7 +49,7 @@ impl fmt::Display for Location {
     }
 }
 
-/// The directories for plans, in order of preference. A plan that is not bound to a cluster must not be resumed.
+/// Plan directories in order of preference. Empty without a cluster ID, as the plan could not be resumed safely.
 fn directories(undo: &Undo<'_>) -> Vec<PathBuf> {
     match (&undo.cluster_id, &undo.request.plan_dir) {
         (None, _) => Vec::new(),
@@ -66,11 +66,11 @@ pub(super) fn saved_plans(undo: &Undo<'_>) -> Vec<PathBuf> {
         if !entry.file_name().to_string_lossy().starts_with(NAME_PREFIX) {
             continue;
         }
-        // In a shared directory, another user could plant a plan.
+        // Ignore other users' files, since anyone could plant a plan in a shared directory.
         let own = entry.metadata().ok().filter(|metadata| metadata.is_file() && metadata.uid() == user);
         let Some(metadata) = own else { continue };
         let path = entry.path();
-        // A writer locks its file before the first byte.
+        // Writers lock the file before writing, so a non-empty, unlocked file is abandoned.
         let is_abandoned =
             || metadata.len() > 0 && File::open(&path).is_ok_and(|file| file.try_lock().is_ok());
         match path.extension().and_then(|extension| extension.to_str()) {
@@ -82,7 +82,7 @@ pub(super) fn saved_plans(undo: &Undo<'_>) -> Vec<PathBuf> {
     plans
 }
 
-/// A private file that moves to the next location when its current one fails or runs short of space.
+/// Storage for a plan being written. Falls back to the next location if a write fails or space runs low.
 pub(super) struct Spool {
     current: Option<Draft>,
     untried: VecDeque<Location>,
@@ -136,7 +136,7 @@ impl Spool {
         };
         let path = temporary.with_extension(COMPLETE);
         temporary.persist(&path)?;
-        // Some file systems cannot fsync a directory. The plan then still survives the process.
+        // Best effort: some file systems cannot fsync a directory. The plan still survives a process crash.
         _ = File::open(dir).and_then(|dir| dir.sync_all());
         Ok((medium, length, Some(path)))
     }
@@ -156,7 +156,7 @@ impl Draft {
                 create_private(dir).map(|(file, path)| (Medium::File(file), Some(path)))?
             }
             Location::Memory { .. } => {
-                // If memory runs out after all, the kernel should prefer this process to a node beside it.
+                // If memory does run out, make the OOM killer choose this process rather than a colocated node.
                 _ = fs::write("/proc/self/oom_score_adj", "1000");
                 (Medium::Memory(RefCell::default()), None)
             }
@@ -176,12 +176,12 @@ impl Draft {
         match &self.location {
             Location::Directory(dir) => check_disk(dir, added, plan_bytes)?,
             Location::Memory { shrinks: true } => check_memory(added, plan_bytes)?,
-            // The node grows by the size of the plan, while the plan still exists.
+            // Count the plan twice, because it stays in memory while the node stores the restored values.
             Location::Memory { shrinks: false } => check_memory(added + plan_bytes, plan_bytes)?,
         }
         self.medium.write_at(bytes, self.length)?;
         if let Medium::File(file) = &self.medium {
-            // Dirty pages count towards a container's memory limit.
+            // Flush now, because dirty pages count towards a container's memory limit.
             file.sync_data()?;
         }
         self.length = plan_bytes;
@@ -214,7 +214,7 @@ fn check_memory(needed: u64, plan_bytes: u64) -> io::Result<()> {
 fn create_private(dir: &Path) -> io::Result<(File, TempPath)> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let suffix = format!(".{INCOMPLETE}");
-    // Only the owner can read a temporary file.
+    // `tempfile` makes the file readable only by its owner.
     let file = tempfile::Builder::new().prefix(NAME_PREFIX).suffix(&suffix).tempfile_in(dir)?;
     file.as_file().lock()?;
     Ok(file.into_parts())

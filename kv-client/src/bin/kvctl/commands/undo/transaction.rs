@@ -1,7 +1,7 @@
 //! Writes the steps of an undo in batches.
 //!
-//! Invariant (no lost write): each step compares its key with the state at the end of the mistake, in the transaction that
-//! makes the change. So a key that a client has written since then keeps that write.
+//! Invariant (no lost write): each step is a conditional write that applies only if its key has not been modified since
+//! the changes being undone. Later client writes are therefore never overwritten.
 
 use std::iter::Peekable;
 
@@ -12,7 +12,7 @@ use kv_client::command::{
 use kv_client::undo::{Action, Step};
 use kv_client::{Client, Error, Rejection};
 
-/// Small enough for the session to cache the results, which a retry needs after a lost response.
+/// The batch size. Its results must fit in the session's cache, so that a retry can recover a lost response.
 const STEPS_PER_TRANSACTION: usize = 100;
 
 // A guarded delete has the longest result: a flag and a count.
@@ -64,7 +64,7 @@ pub(super) async fn write(
                 }
                 return Ok(Written::At(response.revision));
             }
-            // The transaction has changed nothing, and runs again without the keys of this lease.
+            // Nothing was written. Retry without the keys attached to the missing lease.
             Err(Error::Rejected(Rejection::LeaseUnknown { lease }))
                 if open.iter().any(|step| step.lease == lease) =>
             {

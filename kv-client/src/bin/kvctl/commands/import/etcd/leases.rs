@@ -1,4 +1,4 @@
-//! Renews the copied leases in the new cluster, while the clients still renew them in etcd.
+//! Keeps the copied leases alive in the new cluster while their owners are still connected to etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use kv_client::{Client, Error, Rejection};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
-/// The pause between two checks for leases that must be renewed.
+/// How often to check for leases that are due for renewal.
 const CHECK: Duration = Duration::from_millis(200);
 
 /// The maximum number of leases that are renewed or read at the same time.
@@ -25,7 +25,7 @@ struct Lease {
     is_expired: bool,
 }
 
-/// The copied leases. Their renewal ends when this value is dropped.
+/// The copied leases. Renewal stops when this is dropped.
 pub(super) struct Leases {
     client: Client,
     known: Known,
@@ -48,7 +48,7 @@ impl Leases {
         lock(&self.known).insert(id, Lease { ttl, due: Instant::now() + ttl / 3, is_expired: false });
     }
 
-    /// Adds a lease that the new cluster had before the import, and that may be about to expire.
+    /// Adds a lease for immediate renewal. Used for leases that predate the import and may be about to expire.
     pub(super) fn add_due(&self, id: i64, ttl: Duration) {
         lock(&self.known).insert(id, Lease { ttl, due: Instant::now(), is_expired: false });
     }

@@ -1,6 +1,6 @@
-//! Times out etcd requests on inactivity, so that a slow download is not requested again.
+//! An idle timeout for etcd requests, so that a slow download is not restarted while it is still making progress.
 //!
-//! Bytes are counted per connection, because a small response can queue behind the events of the watch.
+//! Bytes are counted per connection, because a small response can be queued behind watch events.
 
 use std::io;
 use std::pin::Pin;
@@ -14,10 +14,10 @@ use kv_client::{BoxStream, Connector};
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf, join, split};
 use tokio::sync::watch;
 
-/// The minimum that counts as progress, because a hung server may still send HTTP/2 pings.
+/// Bytes that must arrive to reset the idle timer. Less could be just HTTP/2 pings from a hung server.
 const PROGRESS_BYTES: usize = 1024;
 
-/// A connector that counts the bytes which its streams receive.
+/// A connector that counts received bytes.
 pub(super) struct Metered {
     connector: Arc<dyn Connector>,
     received: watch::Sender<usize>,

@@ -26,7 +26,7 @@ pub(super) struct Change {
     pub(super) pair: KeyValue,
 }
 
-/// Whether a revision needs [`revoked_by`] or [`large`], because its changes may not fit into a request.
+/// Whether a revision may be too big for one request, and so must be replayed using [`revoked_by`] or [`large`].
 pub(super) fn is_large(revision: &[Change]) -> bool {
     revision.len() > MAX_BATCH_CHANGES || size(revision) > MAX_BATCH_BYTES
 }
@@ -35,7 +35,7 @@ fn size(revision: &[Change]) -> usize {
     revision.iter().map(|Change { pair, .. }| pair.key.len() + pair.value.len()).sum()
 }
 
-/// Fails unless the new cluster is at the revision of etcd.
+/// Checks that the new cluster's revision matches etcd's.
 pub(super) fn check_revision(found: u64, expected: i64) -> Result<()> {
     ensure!(
         found == expected.cast_unsigned(),
@@ -45,7 +45,7 @@ pub(super) fn check_revision(found: u64, expected: i64) -> Result<()> {
     Ok(())
 }
 
-/// Builds guarded transactions for as many leading revisions as can be pipelined.
+/// Builds guarded transactions from the start of `revisions`, for as many as can be pipelined.
 fn chain<'a>(revisions: &[&'a [Change]]) -> Vec<Transaction<'a>> {
     let (mut chain, mut compare, mut changed, mut bytes) = (Vec::new(), Vec::new(), HashSet::new(), 0);
     for revision in revisions.iter().take(MAX_IN_FLIGHT).take_while(|revision| !is_large(revision)) {
@@ -61,14 +61,14 @@ fn chain<'a>(revisions: &[&'a [Change]]) -> Vec<Transaction<'a>> {
         compare = match (last.is_put, changed.insert(&key[..])) {
             (true, _) => vec![Comparison::equal(key, Target::ModRevision(mod_revision.cast_unsigned()))],
             (false, true) => vec![Comparison::absent(key)],
-            // The key may also be absent before this revision, so its absence proves nothing.
+            // The key changed earlier in this chain and may already be absent, so its absence is not a safe guard.
             (false, false) => break,
         };
     }
     chain
 }
 
-/// Applies a prefix of the revisions and returns its length. The first revision must not be large.
+/// Applies one pipelined batch of revisions and returns how many were applied. The first must not be large.
 pub(super) async fn small(client: &Client, revisions: &[&[Change]]) -> Result<usize> {
     let sent = chain(revisions).into_iter().map(|transaction| client.wide_transaction(transaction));
     let mut applied = 0;
@@ -88,7 +88,7 @@ pub(super) async fn revoked_by(client: &Client, revision: &[Change]) -> Result<O
     if revision.iter().any(|change| change.is_put) {
         return Ok(None);
     }
-    // A read cannot name a long key, but can start at its prefix.
+    // The key may exceed the length limit for reads, so scan forward from a truncated copy.
     let key = &revision[0].pair.key;
     let start = key[..key.len().min(MAX_KEY_BYTES)].to_vec();
     let mut scan = client.scan(RangeQuery { start, keys_only: true, ..RangeQuery::default() });
@@ -106,7 +106,7 @@ pub(super) async fn revoked_by(client: &Client, revision: &[Change]) -> Result<O
 pub(super) async fn large(client: &Client, revision: &[Change]) -> Result<()> {
     let written = revision.iter().filter(|change| change.is_put).map(|change| &change.pair.key[..]).collect();
     let mut keys = Successors { client, written, page: Vec::new() };
-    // The first change of each run, and the end of its range if it has several keys.
+    // Each entry is a change, plus a range end if it starts a run of adjacent deletes.
     let mut runs = vec![(&revision[0], None)];
     for (before, change) in revision.iter().zip(&revision[1..]) {
         let key = &change.pair.key;
@@ -133,7 +133,7 @@ pub(super) async fn large(client: &Client, revision: &[Change]) -> Result<()> {
     check_revision(response.revision, revision[0].pair.mod_revision)
 }
 
-/// Whether `pair` directly follows the current version of its key, and has the same value.
+/// Whether `pair` is the next version of the stored key and leaves its value unchanged.
 async fn keeps_value(client: &Client, pair: &KeyValue) -> Result<bool> {
     let targets = [
         Target::CreateRevision(pair.create_revision.cast_unsigned()),
@@ -143,7 +143,7 @@ async fn keeps_value(client: &Client, pair: &KeyValue) -> Result<bool> {
     holds(client, targets.map(|target| Comparison::equal(&pair.key, target)).into()).await
 }
 
-/// Fails unless the new cluster has these values. The node compares them, because a value can be too long for a reply.
+/// Checks that the new cluster holds these values. Compares on the server, as a value may not fit in a response.
 pub(super) async fn check_values(client: &Client, mut pairs: &[KeyValue]) -> Result<()> {
     while let Some(first) = pairs.first() {
         let mut bytes = 0;
@@ -167,12 +167,12 @@ async fn holds(client: &Client, compare: Vec<Comparison<'_>>) -> Result<bool> {
     Ok(client.wide_transaction(Transaction { compare, ..Transaction::default() }).await?.value.succeeded)
 }
 
-/// Finds the key that follows a key in the new cluster.
+/// Checks whether keys are adjacent in the new cluster.
 struct Successors<'a> {
     client: &'a Client,
     /// The keys that the revision itself sets.
     written: BTreeSet<&'a [u8]>,
-    /// The successive keys that were read last.
+    /// The most recently read page of keys.
     page: Vec<Bytes>,
 }
 

@@ -1,9 +1,9 @@
-//! `--keep-revisions`: follows etcd revision by revision, in a cluster that was restored from its snapshot.
+//! `--keep-revisions`: replays etcd's revisions one by one into a cluster restored from an etcd snapshot.
 //!
-//! The import compares all keys once, at the revision of the new cluster. It then checks that each change gets the
-//! revision that it has in etcd. So the switch itself needs no comparison, and an interrupted import can continue.
+//! The import compares all keys once at startup, then checks that each change is assigned the same revision as in etcd.
+//! The cutover therefore needs no full comparison, and an interrupted import can resume.
 //!
-//! Invariant (no own revision): a lease with keys ends only with the revision in which etcd deletes these keys.
+//! Invariant (no own revision): a lease with keys is revoked only when replaying etcd's deletion of those keys.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ const ENDED_TTL: Duration = Duration::from_secs(60);
 
 const CONTINUE: &str = "run the same command again to continue";
 
-/// Follows etcd until a signal, and then until the new cluster has caught up. A second signal aborts.
+/// Mirrors etcd until a signal arrives, then catches up and exits. A second signal aborts.
 pub(super) async fn follow(
     client: &Client,
     args: EtcdArgs,
@@ -69,7 +69,7 @@ struct Follower<'a> {
 impl<'a> Follower<'a> {
     async fn start(client: &'a Client, args: EtcdArgs, timeout: Duration) -> Result<Self> {
         let mut source = Source::connect(args, timeout).await?;
-        // A renewal ends the effect of `--hold-leases`, so the import first checks that it can read etcd.
+        // Check that etcd is readable before renewing any lease, because renewal cancels `--hold-leases`.
         source.revision().await?;
         let leases = Leases::renewed_by(client);
         for lease in client.leases().await? {
@@ -78,7 +78,7 @@ impl<'a> Follower<'a> {
         let revision = client.count("").await?.revision.cast_signed();
         compare(&mut source, client, revision, true).await.with_context(|| {
             format!(
-                "cannot confirm that the new cluster has etcd's keys of revision {revision} ({RESTORE_AGAIN})"
+                "cannot confirm that the new cluster matches etcd at revision {revision} ({RESTORE_AGAIN})"
             )
         })?;
         Ok(Self { source, client, leases, revision })
@@ -110,7 +110,7 @@ impl<'a> Follower<'a> {
             let found = revision[0].pair.mod_revision;
             ensure!(found == expected, "etcd sent revision {found} (expected {expected}): {RESTORE_AGAIN}");
         }
-        // A large revision can revoke a lease, so the leases of later revisions are created after it.
+        // A large revision may revoke a lease, so apply it before creating the leases that later revisions need.
         for mut rest in revisions.split_inclusive(|revision| replay::is_large(revision)) {
             self.adopt(rest.iter().copied().flatten().map(|change| change.pair.lease).collect()).await?;
             while !rest.is_empty() {
@@ -139,7 +139,7 @@ impl<'a> Follower<'a> {
         Ok(1)
     }
 
-    /// Creates any of these leases that the new cluster lacks.
+    /// Creates any of these leases that are missing from the new cluster.
     async fn adopt(&mut self, mut ids: Vec<i64>) -> Result<()> {
         ids.retain(|id| *id != 0 && !self.leases.contains(*id));
         ids.sort_unstable();
@@ -153,10 +153,10 @@ impl<'a> Follower<'a> {
         Ok(in_groups(grants).await?)
     }
 
-    /// Gives the new cluster the leases of etcd, and checks that nothing else has created a revision.
+    /// Syncs the new cluster's leases with etcd's, and checks that nothing else has advanced its revision.
     async fn match_leases(&mut self) -> Result<()> {
         let theirs = self.source.leases().await?;
-        // An expired lease without keys is recreated. If it had keys, its expiry changed the revision.
+        // Forget expired leases so that they are recreated. If any had keys, the revision check below fails.
         self.leases.expired().into_iter().for_each(|id| self.leases.forget(id));
         let ended = self.leases.all().into_iter().filter(|(id, _)| !theirs.contains(id));
         in_groups(ended.map(|(id, _)| self.revoke_if_unused(id))).await?;
@@ -174,7 +174,7 @@ impl<'a> Follower<'a> {
         if matches!(revoked, Err(Error::Rejected(Rejection::LeaseUnknown { .. }))) { Ok(()) } else { revoked }
     }
 
-    /// Finds the leases that a client has revoked, and granted again with the same id and another TTL.
+    /// Handles leases that etcd granted again with a different TTL: revokes the stale copy, or warns if it has keys.
     async fn match_ttls(&mut self) -> Result<()> {
         let (ids, ours): (Vec<_>, Vec<_>) = self.leases.all().into_iter().unzip();
         let theirs = self.source.granted_ttls(&ids).await?;
@@ -194,7 +194,7 @@ impl<'a> Follower<'a> {
     async fn finish(&mut self) -> Result<()> {
         self.match_ttls().await?;
         self.match_leases().await?;
-        // A client that has just renewed its lease in etcd relies on the whole TTL.
+        // Reset every TTL, because a client that just renewed its lease in etcd expects the full duration.
         self.leases.renew_all().await?;
         if let Some(theirs) = self.source.access_status().await {
             let ours = self.client.access().await?;
@@ -210,7 +210,7 @@ impl<'a> Follower<'a> {
         ensure!(
             newest == revision,
             "the new cluster has revision {revision}, but etcd has reached revision {newest} since then: either a \
-             client still writes to etcd, or leases have expired; {CONTINUE}"
+             client is still writing to etcd, or leases have expired; {CONTINUE}"
         );
         ensure!(
             ours.value == keys,
@@ -225,8 +225,7 @@ impl<'a> Follower<'a> {
     }
 }
 
-/// Waits for the changes after the revision `last`, and adds those that have arrived with them. If the caller drops
-/// the future, no change is lost.
+/// Waits for changes after revision `last`, batching any others that are already available. Cancel-safe.
 async fn arrived(source: &mut Source, mut last: i64) -> Result<Vec<Event>> {
     let (mut events, mut bytes) = (source.next(&mut last).await?, 0);
     while bytes < MAX_BATCH_BYTES

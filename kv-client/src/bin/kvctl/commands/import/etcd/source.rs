@@ -27,10 +27,10 @@ use super::metered::Metered;
 use super::{EtcdArgs, RESTORE_AGAIN, START_AGAIN};
 use crate::exit::Usage;
 
-/// The environment variable with the password of the user.
+/// The environment variable that holds the password for `--from-user`.
 const PASSWORD: &str = "KV_ETCD_PASSWORD";
 
-/// etcd may be silent for this multiple of `--timeout`, because it builds a whole page before it sends any of it.
+/// The idle timeout as a multiple of `--timeout`. etcd needs extra time to build a whole page before sending it.
 const IDLE_TIMEOUTS: u32 = 2;
 
 /// The pause before a failed request is retried.
@@ -39,7 +39,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The number of attempts to connect to each server. The pauses between them add up to one idle timeout.
 const ATTEMPTS: u32 = 20;
 
-/// The number of keys that one call reads, if etcd is fast enough.
+/// The initial page size, in keys.
 const PAGE_KEYS: i64 = 1000;
 
 /// etcd's marker for an unbounded side of a range: from the first key, or through the last key.
@@ -51,7 +51,7 @@ pub(super) struct Source {
     grpc: Grpc,
     /// The watch of all keys, if it is open on the current connection.
     watch: Option<Call<WatchRequest, WatchResponse>>,
-    /// The number of keys that one call reads. Each timeout halves this number.
+    /// The current page size, in keys. Halved after each timeout.
     page_keys: i64,
 }
 
@@ -78,7 +78,7 @@ impl Source {
         Ok(Self { args, connector, grpc, watch: None, page_keys: PAGE_KEYS })
     }
 
-    /// Makes a call. If the server cannot answer now, connects to another one and repeats the call.
+    /// Sends a request, failing over to another server after a timeout or temporary error.
     async fn call<Q: Message, A: Message + Default>(&mut self, path: &str, request: &Q) -> Result<A> {
         loop {
             let answered = self.connector.until_idle(self.grpc.call(path, request)).await;
@@ -88,8 +88,7 @@ impl Source {
         }
     }
 
-    /// Returns the answer to a call. After a timeout or a temporary error, reconnects and returns `None`,
-    /// which tells the caller to retry.
+    /// Unwraps a response. After a timeout or temporary error, reconnects and returns `None` so the caller retries.
     async fn settle<A>(&mut self, answered: Result<Result<A, GrpcError>, Stalled>) -> Result<Option<A>> {
         match answered {
             Ok(Ok(answer)) => return Ok(Some(answer)),
@@ -117,7 +116,7 @@ impl Source {
         Ok(found.leases.into_iter().map(|lease| lease.id).collect())
     }
 
-    /// Returns the next keys after `after`. The revision 0 means the newest one.
+    /// Returns the page of keys following `after`. Revision 0 means the latest.
     pub(super) async fn page(&mut self, after: &[u8], revision: i64) -> Result<RangeResponse> {
         let key = if after.is_empty() { OPEN.to_vec() } else { [after, OPEN].concat() };
         loop {
@@ -153,12 +152,12 @@ impl Source {
         Ok(ttls)
     }
 
-    /// Returns `None` if the user may not make this call, or if etcd is older than 3.5.
+    /// Returns etcd's authentication status, or `None` if permission is denied or etcd is older than 3.5.
     pub(super) async fn access_status(&mut self) -> Option<AuthStatusResponse> {
         self.call("etcdserverpb.Auth/AuthStatus", &AuthStatusRequest {}).await.ok()
     }
 
-    /// Starts a watch of all keys, for the changes after this revision.
+    /// Watches all keys for changes after revision `last`.
     fn watch(&self, last: i64) -> Result<Call<WatchRequest, WatchResponse>> {
         let watch = self.grpc.open("etcdserverpb.Watch/Watch")?;
         let request = WatchCreateRequest {
@@ -171,8 +170,7 @@ impl Source {
         Ok(watch)
     }
 
-    /// Waits for the changes after the revision `last`, and advances `last`. The result can be empty. If the
-    /// caller drops the future, no change is lost.
+    /// Waits for changes after revision `last`, and advances `last`. The result may be empty. Cancel-safe.
     pub(super) async fn next(&mut self, last: &mut i64) -> Result<Vec<Event>> {
         let watch = self.watch.take().map_or_else(|| self.watch(*last), Ok)?;
         match self.watch.insert(watch).next().await {
@@ -220,8 +218,7 @@ impl Source {
     }
 }
 
-/// Whether another attempt can succeed: the connection has failed, the server has no leader, or the
-/// login has expired.
+/// Whether the error is retryable: the connection failed, the server has no leader, or the auth token expired.
 const fn is_temporary(error: &GrpcError) -> bool {
     const DEADLINE_EXCEEDED: u16 = 4;
     const UNAVAILABLE: u16 = 14;

@@ -1,4 +1,4 @@
-//! Precondition checks and messages for a namespace undo. The *point* is the revision being restored.
+//! Precondition checks and messages for a namespace undo. The *restore point* is the revision being restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ impl Advice<'_> {
         self.undo.command(&self.undo.request.dry_run_at(self.plan, revision))
     }
 
-    /// Refuses a point at which the namespace was not active. `own` is the index of the Namespace among the objects.
+    /// Checks that the namespace was active at the restore point. Returns `own`, the Namespace object's index.
     pub(super) fn check_point(&self, own: Option<usize>) -> Result<usize> {
         let revision = self.plan.revision;
         let (kind, problem) = match own {
@@ -81,7 +81,8 @@ impl Advice<'_> {
                  --to-time or --to-revision",
             ));
         }
-        // After a recreated namespace was deleted to make way for the original, the last deletion is the wrong one.
+        // The operator may have deleted a recreated namespace in order to resume an earlier undo. Undoing the last
+        // deletion would then restore the wrong namespace.
         if request.applies
             && PlanFile::list(self.undo).iter().any(|file| file.plan().revision != self.plan.revision)
         {
@@ -94,7 +95,7 @@ impl Advice<'_> {
         Ok(())
     }
 
-    /// Refuses to write into a namespace that is terminating, or that only shares the name.
+    /// Refuses to write into a namespace that is terminating or was recreated under the same name.
     pub(super) fn check_state(&self, state: State, file: Option<&PlanFile>) -> Result<()> {
         let (problem, remedy) = match state {
             State::Deleted | State::Active => return Ok(()),
@@ -126,7 +127,7 @@ impl Advice<'_> {
         )))
     }
 
-    /// Objects that are missing from an active namespace may have been deleted on purpose.
+    /// The error for an active namespace with missing objects, which may have been deleted on purpose.
     pub(super) fn exists_without(&self, missing: &BTreeSet<&[u8]>) -> Error {
         Kind::ConditionFailed.error(format!(
             "namespace {} exists, so nothing was changed. It lacks {} objects of revision {}; to restore them: {}",
@@ -190,7 +191,8 @@ impl Advice<'_> {
     }
 }
 
-/// `kubectl delete -f DIRECTORY` deletes some objects before their namespace.
+/// Warns about objects that were already terminating at the restore point. This happens with `kubectl delete -f
+/// DIRECTORY`, which deletes some objects before their namespace.
 pub(super) fn name_terminating(objects: &[Object]) {
     for object in objects.iter().filter(|object| object.is_terminating()) {
         say!(

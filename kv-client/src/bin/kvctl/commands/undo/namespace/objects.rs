@@ -43,8 +43,7 @@ impl Object {
         self.digest == digest(value)
     }
 
-    /// Whether `value` is a version of this object, and not of another one with the same name. `None` if encryption
-    /// hides that.
+    /// Whether `value` has this object's UID. Returns `None` if encryption makes it impossible to tell.
     pub(super) fn is_same(&self, value: &[u8]) -> Option<bool> {
         if self.has_value(value) {
             return Some(true);
@@ -52,7 +51,7 @@ impl Object {
         Some(self.metadata.as_ref()?.uid == Metadata::of(value)?.uid)
     }
 
-    /// Whether the object should stay, unlike an Event with its lease or an object that was already terminating.
+    /// Whether the object should persist once restored. Leased objects (Events) and terminating objects do not.
     pub(super) fn is_lasting(&self) -> bool {
         self.lease == 0 && !self.is_terminating()
     }
@@ -66,8 +65,9 @@ impl Object {
     }
 }
 
-/// Returns the indexes of `objects` with owners before their dependents, which a running garbage collector would
-/// otherwise delete. Encrypted objects hide their owners, so they come as late as possible. Age decides the rest.
+/// Returns the indexes of `objects` in write order. Owners precede their dependents, or a running garbage collector would
+/// delete the dependents. Encrypted objects go as late as possible, since their owners are unknown. Ties are broken by
+/// age.
 pub(super) fn write_order(objects: &[Object]) -> Vec<usize> {
     let mut by_uid = HashMap::new();
     let mut encrypted_by_name = HashMap::<_, Vec<_>>::new();
@@ -80,7 +80,7 @@ pub(super) fn write_order(objects: &[Object]) -> Vec<usize> {
     let mut roots: Vec<_> = (0..objects.len()).collect();
     roots.sort_by_key(|index| (objects[*index].metadata.is_none(), objects[*index].create_revision));
 
-    // A depth-first search, which also ends if owners form a cycle.
+    // Depth-first search; `is_visited` guards against ownership cycles.
     let mut order = Vec::new();
     let mut is_visited = vec![false; objects.len()];
     for root in roots {
