@@ -26,7 +26,7 @@ pub struct Backup {
     pub(super) store: Store,
     pub(super) summary: Summary,
     pub(super) is_of_etcd: bool,
-    /// What the store lacks, or may lack.
+    /// Warnings about data that is, or may be, missing from the store.
     pub(super) warnings: Vec<String>,
     pub(super) origin: Option<Origin>,
 }
@@ -36,7 +36,7 @@ pub struct Backup {
 pub(super) struct Origin {
     pub(super) cluster: String,
     pub(super) moment: Moment,
-    /// Where the revisions of the new cluster can start.
+    /// Lower bounds for the new cluster's first revision.
     pub(super) floor: RevisionFloor,
 }
 
@@ -83,8 +83,8 @@ impl Backup {
         Self::load_or_estimate_memory(path, checks_hash, Some(options))
     }
 
-    /// Makes the checks of [`read`](Self::read), and returns a report. For a file, it holds the keys in memory, but
-    /// neither their values nor their history.
+    /// Runs the same checks as [`read`](Self::read) and returns a report. When verifying a file, it keeps only the keys
+    /// in memory, without values or history.
     ///
     /// # Errors
     /// See [`read`](Self::read).
@@ -92,7 +92,7 @@ impl Backup {
         Self::load(path, checks_hash, &|_| Keep::Summary)
     }
 
-    /// If the store does not fit, a second pass without the values finds its size.
+    /// Loads the backup. If memory runs out, rereads it without values to report how much is needed.
     fn load_or_estimate_memory(
         path: &Path,
         checks_hash: bool,
@@ -164,7 +164,7 @@ impl Backup {
         Ok(Self { is_of_etcd, ..Self::new(path, loaded, warnings) })
     }
 
-    /// The file or the directory.
+    /// The file or directory that the backup was read from.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

@@ -3,8 +3,8 @@
 //! ```text
 //! file   state | zeros up to a multiple of 512 bytes | SHA-256 of all bytes before [32]
 //! ```
-//! The state has the format of a snapshot. Its second byte states the format of the backup. The padding and the
-//! hash are the same as in etcd's backups, so `etcdctl snapshot save` accepts the file.
+//! The state is encoded as a snapshot, whose second byte is the format version. The padding and hash are the same as in
+//! etcd backups, so `etcdctl snapshot save` accepts the file.
 //!
 //! In etcd's format, the state is a database, which the module [`etcd`](super::etcd) describes.
 
@@ -49,10 +49,10 @@ impl Contents {
     }
 }
 
-/// Writes a backup. Flushes `out` before the hash, and after it.
+/// Writes a backup, flushing `out` both before and after the hash.
 ///
 /// # Errors
-/// The error of `out`.
+/// Any I/O error from `out`.
 pub(crate) fn write(contents: &Contents, out: impl Write) -> io::Result<()> {
     let mut out = Hashing { inner: out, hash: Sha256::new() };
     contents.state.write_to(&mut out)?;
@@ -64,14 +64,13 @@ pub(crate) fn write(contents: &Contents, out: impl Write) -> io::Result<()> {
     inner.flush()
 }
 
-/// Why a backup cannot be read.
 #[derive(Debug)]
 pub(crate) enum ReadError {
     Io(io::Error),
-    /// No backup has this length.
+    /// The file length is not valid for a backup.
     Length,
     Damaged(String),
-    /// The backup is intact, and has this format.
+    /// The backup is intact, but uses this newer format version.
     Newer(u8),
 }
 
@@ -107,7 +106,7 @@ fn verified<T>(
     Ok(consumed)
 }
 
-/// Checks the hash of a backup of `length` bytes, without the memory for its state.
+/// Verifies the hash of a backup of `length` bytes without loading it into memory.
 pub(crate) fn check(file: impl Read, length: u64) -> Result<(), ReadError> {
     verified(file, length, |_| ())
 }

@@ -84,9 +84,9 @@ pub enum BackupError {
     Newer {
         /// The file.
         path: PathBuf,
-        /// The format that the backup states.
+        /// The backup's format version.
         found: u32,
-        /// The newest format that this program reads.
+        /// The newest format version that this binary supports.
         newest: u32,
     },
     /// The converted file cannot be written.
@@ -132,7 +132,7 @@ pub enum BackupError {
     Store {
         /// The directory.
         path: PathBuf,
-        /// The error of the log or of the snapshot store.
+        /// The error from the log or the snapshot store.
         reason: StoreError,
     },
 }

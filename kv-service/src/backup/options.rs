@@ -14,14 +14,14 @@ pub struct RestoreOptions {
     pub initial_cluster: Vec<(String, String)>,
     /// Only nodes with the same token form a cluster.
     pub token: String,
-    /// If this is not 0, the revision advances by this number, and the history is removed.
+    /// If nonzero, advances the revision by this amount and discards the history.
     pub bump_revision: u64,
-    /// No lease expires for this time after the start of the cluster, unless it is renewed.
+    /// Grace period after cluster startup during which leases do not expire. Renewing a lease ends its grace period.
     pub hold_leases: Duration,
-    /// Whether a new directory gets its data below the `member` directory, as under `kvd etcd`. A backup of a cluster
-    /// version below 5 never does.
+    /// Whether to put the data in a `member` subdirectory, as `kvd etcd` does. Applies only to new directories, and not
+    /// to backups with a cluster version below 5.
     pub nests: bool,
-    /// Whether the new cluster starts as after a compaction at the newest revision.
+    /// Whether to discard the history, as if compacted at the newest revision.
     pub without_history: bool,
 }
 
@@ -35,7 +35,7 @@ impl RestoreOptions {
         self.keeps_revisions(is_of_etcd) && self.bump_revision == 0 && !self.without_history
     }
 
-    /// Checks the options for this node, and a backup at this revision.
+    /// Validates the options against the node's name and address and the backup's revision.
     pub(super) fn check(&self, name: &str, peer_address: &str, revision: u64) -> Result<(), String> {
         let most = MAX_COUNTED.saturating_sub(revision);
         if self.bump_revision > most {

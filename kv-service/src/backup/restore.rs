@@ -22,12 +22,12 @@ use crate::store::{MIN_SKIPPED, Stats, Store, VERSION_5};
 use crate::tasks::retention::used_bytes;
 
 pub(super) const OLD_CLUSTER: &str =
-    "Make sure that no node of the old cluster runs, or clients could still connect to it.";
+    "Make sure that no node of the old cluster is still running, or clients could still connect to it.";
 
-/// Lua prints numbers with 14 digits.
+/// The smallest revision that Lua, which prints only 14 significant digits, cannot format exactly.
 pub(super) const LONG_REVISION: u64 = 10_u64.pow(14);
 
-/// `kvd recover` takes the flag alone, whereas a restore also needs `--mark-compacted`.
+/// Omits `--mark-compacted`, which a restore requires but `kvd recover` does not.
 pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which Lua clients corrupt. \
     For such clients, choose a smaller jump with --bump-revision, such as 1000000000";
 
@@ -91,7 +91,8 @@ pub fn restore_with(
         text += &format!("The restored data is {origin}.\n");
     }
     let keeps_revisions = options.keeps_revisions(backup.is_of_etcd);
-    // A backup of an earlier cluster version can belong to a trial, and the previous release must open its directory.
+    // With an older cluster version, an upgrade may still be on trial, so keep a layout that the previous release can
+    // open.
     let nests = options.nests && (backup.is_of_etcd || backup.store.cluster_version() >= VERSION_5);
     let saved_revision = backup.store.stats().revision;
     let store = prepare(backup, options);
@@ -100,7 +101,7 @@ pub fn restore_with(
     if revision == saved_revision {
         text += &format!(
             "warning: the revisions continue after {revision}. If clients have seen later ones, watches miss changes and \
-             fencing tokens repeat: then restore into an empty directory with --bump-revision 1000000000 --mark-compacted\n"
+             fencing tokens repeat. In that case, restore into an empty directory with --bump-revision 1000000000 --mark-compacted\n"
         );
     } else if saved_revision < LONG_REVISION && revision >= LONG_REVISION {
         text += &format!(
@@ -118,7 +119,7 @@ pub fn restore_with(
             write_state(&DataDirectory::lock(unfinished)?, &log_options(), applied_index, store.freeze())?;
             Ok(seed.write(directory)?)
         })?;
-        "Restore the same file with the same options on each other member. The cluster forms when all of them run."
+        "Restore the same file with the same options on every other member. The cluster forms once all of them are running."
     } else {
         let restored = create(&node.dir, nests, |_, unfinished| write(&store, node, unfinished))?;
         if !keeps_revisions {
@@ -163,7 +164,7 @@ fn time_for_revision(backup: &Backup, options: &RestoreOptions) -> Option<u64> {
     }
 }
 
-/// Returns the state with which the new cluster starts.
+/// Returns the new cluster's initial state.
 fn prepare(mut backup: Backup, options: &RestoreOptions) -> Store {
     if options.without_history {
         backup.store.compact_to_newest();
@@ -192,18 +193,18 @@ fn start_new(Backup { mut store, origin, .. }: Backup) -> Store {
     store
 }
 
-/// The restored log is empty, and the node creates its further segments with its own settings.
+/// Uses a small segment, since the restored log is empty. The node sizes later segments from its own settings.
 fn log_options() -> LogOptions {
     LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() }
 }
 
-/// Refuses a directory on tmpfs if its snapshot and its log would not fit beside the store.
+/// Fails if `dir` is on tmpfs and the snapshot and log would not fit in memory alongside the store.
 pub(super) fn reserve_memory(store: &Store, dir: &Path) -> Result<(), BackupError> {
     let bytes = used_bytes(&store.stats()) + 2 * log_options().segment_bytes;
     Allowance::reserve_files(dir, bytes).map_err(|source| BackupError::Read { path: dir.to_owned(), source })
 }
 
-/// Creates the data directory `dir`. `write` gets this directory, and the temporary one for the log and the snapshot.
+/// Creates the data directory `dir`, and calls `write` with it and a staging directory for the log and snapshot.
 pub(super) fn create<T>(
     dir: &Path,
     nests: bool,

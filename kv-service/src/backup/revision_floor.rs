@@ -21,17 +21,18 @@ pub(crate) fn warning_of_clock(now_ms: u64, needed_ms: u64) -> Option<String> {
 /// Lower bounds for the first revision of a cluster restored from a continuous backup.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RevisionFloor {
-    /// The highest revision in the target.
+    /// The highest revision in the backup target.
     pub(super) after: u64,
     /// A revision that a later restore cannot choose again.
     pub(super) unique: u64,
-    /// The newest time in the target. A clock before it is wrong.
+    /// The newest timestamp in the backup target. A clock that shows an earlier time is wrong.
     pub(super) newest_ms: u64,
 }
 
 impl RevisionFloor {
-    /// No cluster creates more than one revision in a microsecond. So the time in microseconds, plus the largest lead
-    /// of a revision over its time, also exceeds the lost revisions, and those of earlier restores.
+    /// Computes `unique` as the current time in microseconds, plus the most that any revision was ahead of its timestamp.
+    /// A cluster creates at most one revision per microsecond, so this exceeds all lost revisions and those of earlier
+    /// restores.
     pub(super) fn of(moments: impl Iterator<Item = Moment>, now_ms: u64) -> Self {
         let mut after = 0;
         let mut lead = 0;
@@ -41,7 +42,7 @@ impl RevisionFloor {
             lead = lead.max(revision.saturating_sub(time_ms * 1000));
             newest_ms = newest_ms.max(time_ms);
         }
-        // The clock of this machine can be behind.
+        // Fall back to a fixed jump if the local clock is behind.
         let unique = Some(now_ms * 1000 + lead).filter(|unique| *unique > after);
         Self { after, unique: unique.unwrap_or(after + MIN_SKIPPED), newest_ms }
     }

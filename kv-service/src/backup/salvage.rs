@@ -1,9 +1,9 @@
 //! `kvd snapshot restore --salvage`: creates a new cluster from the intact part of a corrupt data directory.
 //!
-//! The keys are those of the newest intact snapshot, and of the log up to its first corruption. Later entries are dropped
-//! even if they are intact, because their transactions would run on a different state from the one their clients saw.
+//! Salvage loads the newest intact snapshot and replays the log up to the first corrupt entry. Later entries are dropped
+//! even if they are intact, because their transactions would run against a different state than their clients saw.
 //!
-//! Invariant (rules never go back): the users and roles are the newest that the node has saved. Otherwise the loss of an
+//! Invariant (rules never go back): salvage keeps the newest users and roles that the node saved. Otherwise, losing an
 //! entry could disable authentication.
 
 use std::path::{Path, PathBuf, absolute};
@@ -29,7 +29,7 @@ use crate::node::layout::{self, Contents};
 use crate::store::wall_clock::system_ms;
 use crate::store::{Access, Entry, MIN_SKIPPED, Store, VERSION_5};
 
-/// A failing disk can corrupt thousands of batches.
+/// Caps the report, since a failing disk can corrupt thousands of batches.
 const MAX_LISTED_PROBLEMS: usize = 10;
 
 /// What to do about the corrupt data directory `dir`. The text ends with a shell command.
@@ -47,7 +47,7 @@ pub(crate) fn advice(dir: &Path) -> String {
     )
 }
 
-/// Whether a directory without a log has lost it, instead of being new.
+/// Whether `dir` contains a snapshot, which distinguishes a directory that lost its log from a new one.
 pub(crate) fn has_snapshot(dir: &Path) -> bool {
     newest_snapshot_name(&layout::data(dir)) > LogIndex::ZERO
 }
@@ -72,7 +72,7 @@ pub(crate) struct Salvaged {
     store: Store,
     /// The member to which the directory belongs.
     pub(crate) member: Option<Member>,
-    /// The highest revision in the store, or to which a lost entry has skipped.
+    /// The store's revision, or the highest `SkipRevisions` target in a dropped entry if that is greater.
     highest_revision: u64,
     report: Report,
 }
@@ -83,10 +83,10 @@ struct Report {
     snapshot: LogIndex,
     kept_through: LogIndex,
     kept_revision: u64,
-    /// The newest entry of which any file has a trace.
+    /// The highest log index that any file refers to.
     written_through: LogIndex,
     has_lost_end: bool,
-    /// The lost entry whose users and roles are kept.
+    /// The log index of the saved users and roles, if they are newer than the last salvaged entry.
     access_index: Option<LogIndex>,
     had_other_members: bool,
 }
@@ -139,7 +139,7 @@ impl Salvaged {
             return Err(damaged(dir, problems.join("; ")));
         }
         let access_index = keep_newest_access(dir, &mut store, &mut problems)?;
-        // A log that ends in an earlier term was about to be replaced by the snapshot.
+        // Ignore a log that ends in an earlier term than the snapshot: it was about to be replaced.
         let in_log = log.last().max(kept).index.max(kept.index);
         let written_through = in_log.max(newest_snapshot_name(dir)).max(access_index.unwrap_or(in_log));
         let kept_revision = store.stats().revision;
@@ -164,7 +164,7 @@ impl Salvaged {
     /// Creates the data directory of `node`, and returns the report for the operator.
     pub(crate) fn restore(self, node: &NewNode, options: &RestoreOptions) -> Result<String, BackupError> {
         let Self { mut store, highest_revision, report, .. } = self;
-        // The margin covers entries that have left no trace, and those with several revisions.
+        // The margin covers entries that were lost without a trace, and entries that created several revisions.
         let margin = options.bump_revision.max(MIN_SKIPPED);
         let lost = report.written_through.since(report.kept_through);
         let mut revision = highest_revision.saturating_add(lost).saturating_add(margin);
@@ -201,12 +201,12 @@ impl Salvaged {
     }
 }
 
-/// Any other error, such as a missing permission, says nothing about the data.
+/// True for `EIO` and non-OS errors. Other errors, such as permission denied, do not imply corruption.
 fn is_corruption(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_none_or(|errno| errno == Errno::IO)
 }
 
-/// Enforces invariant `rules never go back`. Returns the entry of the saved rules, if the store lacks it.
+/// Enforces invariant `rules never go back`. Returns the log index of the saved rules if they replaced the store's.
 fn keep_newest_access(
     dir: &Path,
     store: &mut Store,
@@ -229,7 +229,7 @@ fn keep_newest_access(
     }
 }
 
-/// The name of a snapshot file starts with its last index, which outlasts any corruption of the contents.
+/// The newest snapshot index, parsed from the file names so that it is available even if the contents are corrupt.
 fn newest_snapshot_name(dir: &Path) -> LogIndex {
     let files = dir.join(SNAPSHOTS).read_dir().into_iter().flatten().flatten();
     let names = files.filter_map(|file| file.file_name().into_string().ok());

@@ -20,10 +20,10 @@ use crate::backup::format::{self, Contents};
 use crate::limits::{COPY_CHECK_INTERVAL, MIN_BACKUP_PART_BYTES};
 use crate::store::Held;
 
-/// A spool leaves this many times the length of the backup free on the disk, for the next snapshot and the log.
+/// Disk space that a spool must leave free for the next snapshot and the log, as a multiple of the backup size.
 const SPARE_LENGTHS: u64 = 3;
 
-/// The spool is synced after this many bytes, so that it neither delays the log nor fills the page cache.
+/// Bytes between spool fsyncs. Regular fsyncs keep the spool from delaying the log or filling the page cache.
 const SYNCED_BYTES: u64 = 4 << 20;
 
 const READER_TOO_SLOW: &str = "the backup is being read too slowly, and the node lacks the memory and disk space to \
@@ -41,7 +41,7 @@ pub(crate) struct Sending<'a> {
 
 struct Spool {
     file: File,
-    /// The lengths of the parts from `sent` to `written`.
+    /// Lengths of the chunks that are spooled but not yet sent.
     parts: VecDeque<usize>,
     sent: u64,
     written: u64,
@@ -52,7 +52,7 @@ fn cancelled<E>(_receiver_is_gone: E) -> io::Error {
 }
 
 impl<'a> Sending<'a> {
-    /// Blocks until the reader has taken all parts. The thread must be a blocking thread of a runtime.
+    /// Blocks until the reader has taken every chunk. Must run on a tokio blocking thread.
     pub(crate) fn run(
         contents: Contents,
         copy: Held,
@@ -84,7 +84,7 @@ impl<'a> Sending<'a> {
                 if let Err(error) = spool.push(&part) {
                     tracing::warn!(%error, "cannot spool the backup to disk; keeping it in memory");
                     self.has_failed_spool = true;
-                    // The reader can stall, and the copy must not wait for that.
+                    // `deliver` keeps checking memory use, so a stalled reader cannot pin an oversized view.
                     spool.drain(|part| self.deliver(part))?;
                     continue;
                 }
@@ -103,7 +103,7 @@ impl<'a> Sending<'a> {
         }
     }
 
-    /// Waits a short time until the reader takes a part. Fails if the node has no memory for a longer wait.
+    /// Waits briefly for channel capacity. Fails if the pinned view is using too much memory.
     fn reserve(&self) -> io::Result<Option<Permit<'_, Vec<u8>>>> {
         if self.copy.is_too_large() {
             tracing::warn!("{READER_TOO_SLOW}");
@@ -124,7 +124,7 @@ impl<'a> Sending<'a> {
 }
 
 impl Spool {
-    /// Returns `None` if the disk has no space for it.
+    /// Returns `None` if there is not enough free disk space.
     fn create(dir: &Path, length: u64) -> Option<Self> {
         StdFs.available(dir).ok().filter(|free| *free / (1 + SPARE_LENGTHS) >= length)?;
         let path = dir.join(format!("backup-{:016x}.tmp", rand::random::<u64>()));
@@ -159,7 +159,7 @@ impl Spool {
 
 impl Write for Sending<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // A long value takes several parts, because clients limit the length of a message.
+        // Split large values across chunks, because clients limit the message size.
         let bytes = &bytes[..bytes.len().min(MIN_BACKUP_PART_BYTES)];
         self.part.extend_from_slice(bytes);
         if self.part.len() >= MIN_BACKUP_PART_BYTES {

@@ -1,4 +1,4 @@
-//! The `kvd` binary: performs the [`Action`] of its command line, and chooses the exit code.
+//! The `kvd` binary: runs the [`Action`] given on the command line and chooses the exit code.
 
 mod preflight;
 mod rollback;
@@ -31,7 +31,7 @@ use crate::node::remedies::RemedyTexts;
 use crate::tools::inspect::{self, InspectError};
 use crate::tools::recover::{Outlook, Prospect, Survivor};
 
-/// The target of this module's log lines, which the `--log` filters of operators name.
+/// This module's log target. Operators refer to it in `--log` filters.
 const LOG_TARGET: &str = "kvd";
 
 /// The exit code after a panic. The state in memory may be wrong, so the process must not continue.
@@ -75,8 +75,8 @@ fn perform(action: &Action, sources: &Sources) -> Outcome {
     // The node's files contain all values and the key that signs tokens, so only their owner may read them.
     let inherited_umask = umask(Mode::RWXG | Mode::RWXO);
     if may_load_a_second_store(action) {
-        // If the memory runs out after all, the kernel must kill this command, and not a node beside it. Under
-        // Kubernetes, `memory.oom.group` makes it kill both.
+        // Make the OOM killer choose this command over a node on the same host. Under Kubernetes, `memory.oom.group`
+        // kills both anyway.
         _ = fs::write("/proc/self/oom_score_adj", "1000");
     }
     match action {
@@ -94,7 +94,7 @@ fn perform(action: &Action, sources: &Sources) -> Outcome {
         }
         Action::Rollback { step, settings } => rollback::perform(step, settings),
         Action::WriteManual { dir } => {
-            // Man pages are for all users.
+            // Man pages should be readable by all users.
             umask(inherited_umask);
             manual::write(&Cli::command(), dir)?;
             Ok(ExitCode::SUCCESS)
@@ -124,7 +124,7 @@ fn run(node: &NodeArgs, sources: &Sources, inherited_umask: Mode) -> ExitCode {
         }
     }
     let mut config = node.resolve(sources).unwrap_or_else(|error| usage(&error));
-    // As in etcd, the inherited mask decides who may connect to a Unix socket.
+    // As in etcd, the inherited umask determines who may connect to a Unix socket.
     let permitted = (Mode::RWXU | Mode::RWXG | Mode::RWXO).difference(inherited_umask);
     config.network.socket_mode = Some(permitted.bits() as _);
     let Err(error) = daemon::run_node(config) else { return ExitCode::SUCCESS };
@@ -250,7 +250,7 @@ fn report(error: &impl Display) {
     logging::write_line(&format!("kvd: {}", printable(&error.to_string())));
 }
 
-/// Prints an error about the command line in the format of clap, and ends the process.
+/// Prints a clap-style usage error and exits.
 fn usage(message: &str) -> ! {
     usage_error(message).exit()
 }
@@ -259,7 +259,7 @@ fn usage(message: &str) -> ! {
 /// without the task or thread that panicked.
 fn end_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        // The usual report would wait for a blocked output, and the process would never end.
+        // Bypass the default hook, which would hang if stderr is blocked and keep the process from exiting.
         let thread = std::thread::current();
         let mut report = format!("thread '{}' {panic}", thread.name().unwrap_or("<unnamed>"));
         let backtrace = Backtrace::capture();

@@ -17,7 +17,7 @@ pub(super) fn run(node: &NodeArgs, sources: &Sources) -> ExitCode {
     conclude(config.and_then(|config| daemon::preflight(&config, &progress)))
 }
 
-/// A node would not start with settings that cannot be parsed.
+/// Reports a parse error as "not ready", since a node would not start with these settings.
 pub(super) fn refuse(error: &clap::Error) -> ExitCode {
     let text = error.to_string();
     let reason = text.lines().next().unwrap_or_default().trim_start_matches("error: ");

@@ -70,7 +70,7 @@ pub(super) fn restore(
     args: &RestoreArgs,
     sources: &Sources,
 ) -> Outcome {
-    // The settings are checked first, because reading a large backup takes long.
+    // Validate the settings first, because reading a large backup is slow.
     for warning in node.warnings(sources).into_iter().chain(args.warnings()) {
         warn(&warning);
     }
@@ -136,7 +136,7 @@ fn require_target(path: &Path) -> Result<ContinuousBackup, Box<dyn Error>> {
     })
 }
 
-/// Like [`open_target`], but refuses a point in time for any other kind of backup.
+/// Like [`open_target`], but rejects `--to-revision` and `--to-time` unless the source is a continuous backup.
 fn open_source(source: &BackupSource) -> Result<Option<ContinuousBackup>, Box<dyn Error>> {
     let target = open_target(&source.path)?;
     if target.is_none() && source.has_moment() && source.path.exists() {

@@ -21,7 +21,6 @@ use super::{
 };
 use crate::config::time::{self, Time};
 
-/// A subcommand with all of its arguments.
 #[derive(Debug)]
 pub(crate) enum Action {
     Run(Box<NodeArgs>),
@@ -93,7 +92,7 @@ impl Action {
             let (step, settings) = RollbackCommand::from_arg_matches(matches)?.resolve()?;
             return Ok(Self::Rollback { step, settings });
         }
-        // The released `SnapshotCommand` cannot get variants for these.
+        // Match these subcommands by name, because adding variants to `SnapshotCommand` would break the released API.
         match sources.matches.subcommand_matches("snapshot").and_then(ArgMatches::subcommand_name) {
             Some(LIST) => {
                 let ListCommand { target } = ListCommand::from_arg_matches(flags)?;
@@ -126,7 +125,7 @@ impl Action {
         })
     }
 
-    /// The backup or data directory that the subcommand refuses if it is corrupt.
+    /// The input backup or data directory, if the subcommand requires it to be intact.
     pub(crate) fn intact_input(&self) -> Option<&Path> {
         match self {
             Self::Restore { args, .. } if args.salvage => None,
@@ -138,7 +137,7 @@ impl Action {
         }
     }
 
-    /// The settings of the node that the subcommand concerns, if it takes any.
+    /// The node settings, if the subcommand takes any.
     pub(crate) fn node(&self) -> Option<&NodeArgs> {
         match self {
             Self::Run(node) | Self::ShowConfig(node) | Self::Preflight(node) | Self::Restore { node, .. } => {
@@ -150,7 +149,7 @@ impl Action {
     }
 }
 
-/// Formats a message about the command line as clap does. The error has the exit code 2.
+/// Builds a clap-style usage error, which exits with code 2.
 pub(crate) fn usage_error(message: impl AsRef<str>) -> clap::Error {
     Cli::command().error(ErrorKind::ValueValidation, printable(message.as_ref()))
 }
@@ -180,9 +179,9 @@ fn restore(file: PathBuf, mut run: Box<RunArgs>, sources: &Sources) -> Result<Ac
     Ok(Action::Restore { source: BackupSource::parse(file, flags)?, node, args })
 }
 
-/// Removes the empty items of `--join`, which a comma at the end of the list causes.
+/// Removes empty `--join` items, such as the one left by a trailing comma.
 fn remove_blank_items(join: &mut Vec<Address>) -> Result<(), clap::Error> {
-    // Without a list, the node could create a cluster of its own.
+    // Reject an all-blank list: treating it as unset could make the node bootstrap its own cluster.
     if !join.is_empty() && join.iter().all(|address| *address == Address::BLANK) {
         return Err(usage_error("--join is empty (expected HOST:PORT)"));
     }
@@ -190,7 +189,7 @@ fn remove_blank_items(join: &mut Vec<Address>) -> Result<(), clap::Error> {
     Ok(())
 }
 
-/// Refuses a time such as "20m ago" for several members, because each would count from its own start.
+/// Rejects a relative time such as "20m ago" in a multi-member restore, because each member would resolve it differently.
 fn check_shared_time(restore: &RestoreArgs, flags: &ArgMatches) -> Result<(), String> {
     let is_relative = flags
         .get_raw("to_time")

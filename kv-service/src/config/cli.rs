@@ -123,7 +123,7 @@ pub struct ExtraRecoverArgs {
     /// repeat [default: jump to the current time in microseconds, which never repeats but has 16 digits]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1 << 60))]
     pub bump_revision: Option<u64>,
-    /// The settings of the node, if the command line has those of etcd.
+    /// The node settings, if they were given as etcd flags.
     #[arg(skip)]
     pub etcd_settings: Option<Settings>,
 }

@@ -22,9 +22,9 @@ pub struct Invocation {
     pub extra: ExtraSettings,
     /// The additional options of `kvd snapshot`.
     pub restore: RestoreArgs,
-    /// The options of `kvd snapshot convert`, whose `command` verifies the source.
+    /// The options of `kvd snapshot convert`. For this subcommand, `command` is a `Verify` that holds the source path.
     pub convert: Option<ConvertArgs>,
-    /// The options of `kvd snapshot list` and `plan-undo`, whose `command` verifies the target.
+    /// The options of `kvd snapshot list` and `plan-undo`. For these, `command` is a `Verify` that holds the target path.
     #[doc(hidden)]
     pub listing: ListingArgs,
     /// The additional options of `kvd recover`.
@@ -47,8 +47,8 @@ pub struct ListingArgs {
 }
 
 impl Invocation {
-    /// Parses a command line, which starts with the name of the program. Reads the environment
-    /// variables and the config file. `kvd etcd`, and a program with the name `etcd`, give [`Command::Run`].
+    /// Parses a command line, including the program name, along with the environment variables and config file. Running
+    /// as `kvd etcd`, or under the name `etcd`, yields [`Command::Run`].
     ///
     /// # Errors
     /// The command line or the file is invalid, or the user has requested help. The error contains
@@ -57,7 +57,7 @@ impl Invocation {
         CommandLine::parse(words).and_then(Self::of)
     }
 
-    /// Spreads an action over the released fields. The subcommands that [`SnapshotCommand`] lacks were released as a
+    /// Maps an action onto the released fields. Subcommands with no [`SnapshotCommand`] variant are represented as a
     /// `Verify` with additional options.
     fn of(CommandLine { action, sources }: CommandLine) -> Result<Self, clap::Error> {
         let extra = action.node().map(|node| node.extra.clone()).unwrap_or_default();
@@ -170,14 +170,14 @@ impl ListenSettings {
     /// Checks that each setting can take effect. Reads no file.
     ///
     /// # Errors
-    /// [`ListenError`] names the setting that is missing.
+    /// [`ListenError`] names the missing setting.
     pub fn check(&self, config: &Config) -> Result<(), ListenError> {
         NetworkConfig::resolve(config, self).plan().map(drop)
     }
 }
 
-// Programs for the first release use settings as fields of the arguments, for example `args.name` and `args.dir`.
-// `Deref` leads them to the structs that contain these fields.
+// Code written against the first release accesses settings directly, as in `args.name` and `args.dir`. These `Deref`
+// impls forward to the nested structs that hold those fields.
 #[doc(hidden)]
 impl Deref for RunArgs {
     type Target = Settings;

@@ -7,7 +7,6 @@ use clap::{Args, Parser, ValueEnum};
 use super::extra::flags_of;
 use super::{MomentArgs, VerifyArgs};
 
-/// The name of the subcommand.
 pub(super) const CONVERT: &str = "convert";
 
 /// Convert a backup between the kvd and etcd formats
@@ -26,8 +25,8 @@ pub(super) struct ConvertCommand {
     pub(super) args: ConvertArgs,
 }
 
-/// The options of `kvd snapshot convert`. [`Invocation`](super::Invocation) reports them beside a
-/// [`Verify`](super::SnapshotCommand::Verify) of the source.
+/// The options of `kvd snapshot convert`. [`Invocation`](super::Invocation) represents the subcommand as a
+/// [`Verify`](super::SnapshotCommand::Verify) plus these options.
 #[derive(Clone, Debug, Args)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]

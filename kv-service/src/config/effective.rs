@@ -10,7 +10,7 @@ use super::sources::Sources;
 use super::{Address, ExtraSettings, NodeConfig, Settings, ThreadsConfig, values};
 use crate::memory::Limit;
 
-/// The column at which the origin starts.
+/// The column where the trailing `# origin` comment starts.
 const ORIGIN_COLUMN: usize = 40;
 
 pub(super) fn render(sources: &Sources, extra: &ExtraSettings, config: Option<&NodeConfig>) -> String {
@@ -46,7 +46,7 @@ fn line(setting: &Arg, sources: &Sources, extra: &ExtraSettings, config: Option<
     }
 }
 
-/// Returns the values of an unset setting that follows from other settings.
+/// Returns the effective values of an unset setting that is derived from other settings.
 fn derived(name: &str, config: &NodeConfig) -> Option<Vec<String>> {
     let NodeConfig { network, startup, .. } = config;
     match name {
@@ -64,6 +64,6 @@ fn one_line(value: &toml::Value) -> String {
     if printable(&text) == text {
         return text;
     }
-    // The strings and arrays of JSON are valid TOML.
+    // Fall back to JSON, whose strings and arrays are also valid TOML.
     printable_json(&serde_json::to_string(value).expect("JSON can represent each setting")).into_owned()
 }

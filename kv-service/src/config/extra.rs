@@ -1,8 +1,8 @@
-//! Declares the settings that the frozen [`Settings`](super::Settings) has no fields for.
+//! Settings that cannot be added to [`Settings`](super::Settings), whose fields are frozen.
 //!
-//! A new setting is a `pub(super)` field of [`ExtraSettings`] with a `default_value`. Its flag, environment variable, config
-//! file key, line in `kvd config` and row in docs/settings.md all follow from that field. The tables below the struct hold
-//! what an attribute cannot express.
+//! To add a setting, give [`ExtraSettings`] a `pub(super)` field with a `default_value`. Its flag, environment variable,
+//! config file key, `kvd config` line and docs/settings.md row are all derived from that field. The tables below the
+//! struct hold metadata that attributes cannot express.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::store::bcrypt::{MAX_COST, MIN_COST, nearest_cost};
 
 const MAX_THREADS: u64 = 1024;
 
-/// A mistake on a Friday evening can be undone on Monday.
+/// Three days, so that a mistake made on Friday evening can still be undone on Monday.
 pub(super) const DEFAULT_BACKUP_RETENTION: Duration = Duration::from_hours(72);
 
-/// Additional settings of a node. Unlike [`Settings`](super::Settings), this type can get new fields.
+/// Additional node settings. Unlike [`Settings`](super::Settings), this type may gain fields in later releases.
 #[derive(Clone, Debug, Args)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
@@ -35,7 +35,7 @@ pub struct ExtraSettings {
     /// throttles clients and then rejects writes [default: the cgroup limit, or the machine's memory]
     #[arg(long, env = "KV_MEMORY_LIMIT", value_name = "SIZE", help_heading = LIMITS)]
     pub memory_limit: Option<ByteSize>,
-    /// `memory_limit`, or its default. A node that a program embeds shares its process, and has none.
+    /// `memory_limit`, or its default. `None` for an embedded node, which shares its process with the application.
     #[arg(skip)]
     pub(super) memory: Option<Limit>,
     /// Whether the operator has set `--history-size`.
@@ -86,7 +86,7 @@ pub struct ExtraSettings {
     /// Make etcdctl snapshot save produce etcd's snapshot format. Requires cluster version 4 or later
     #[arg(long, env = "KV_ETCD_SNAPSHOTS", help_heading = ETCD)]
     pub etcd_snapshots: bool,
-    /// The permissions of Unix sockets. Without them, the umask of the process applies.
+    /// File mode for Unix sockets. If unset, the process umask applies.
     #[arg(skip)]
     pub socket_mode: Option<u32>,
     /// Token that all nodes must share to bootstrap a cluster together. It is not a secret
@@ -160,8 +160,8 @@ pub(super) const TIMES: &[(&str, Duration, Duration, Duration)] = &[
     ("history_age", Duration::from_secs(1), Duration::from_hours(1), Duration::MAX),
 ];
 
-/// The settings that keep their `KV_…` variables under `kvd etcd`, because no etcd flag expresses them. The other
-/// variables have no effect: `KV_TLS_CERT`, for example, can be meant for `kvctl`.
+/// Settings whose `KV_…` variables still apply under `kvd etcd`, because they have no etcd equivalent. Other `KV_…`
+/// variables are ignored: `KV_TLS_CERT`, for example, may be intended for `kvctl`.
 pub(super) const TUNING: &[&str] = &[
     "backup-retention",
     "backup-to",
@@ -186,7 +186,8 @@ pub(super) const TUNING: &[&str] = &[
     "upgrade-trial",
 ];
 
-/// The default of a setting that was released as `None` or empty when unset, and so cannot have a `default_value`.
+/// Defaults for settings that cannot use `default_value`, because the released API leaves them `None` or empty when
+/// unset.
 pub(super) fn implicit_default(name: &str) -> Option<String> {
     Some(match name {
         "backup-retention" => format_duration(DEFAULT_BACKUP_RETENTION).to_string(),
@@ -209,7 +210,7 @@ impl Default for ExtraSettings {
 }
 
 impl ExtraSettings {
-    /// The flags, for a command whose released type has no field for them.
+    /// Returns the flag definitions, for attaching to a command whose released struct cannot gain a field.
     pub(super) fn flags() -> Vec<clap::Arg> {
         flags_of::<Self>()
     }
@@ -222,7 +223,7 @@ impl ExtraSettings {
         }
     }
 
-    /// Checks each value by itself, and removes the empty items of lists.
+    /// Validates each value in isolation and removes blank list items.
     pub(super) fn checked(mut self) -> Result<Self, String> {
         let most_bytes = RequestLimits::MAX_REQUEST_BYTES as u64;
         for (flag, value, most) in [
@@ -245,7 +246,7 @@ impl ExtraSettings {
             ("backup-retention", self.backup_retention == Some(Duration::ZERO)),
         ];
         if let Some((flag, _)) = zeros.iter().find(|(_, is_zero)| *is_zero) {
-            return Err(format!("--{flag} is 0 (expected more): remove the setting to get its default"));
+            return Err(format!("--{flag} is 0 (must be positive): remove it to use the default"));
         }
         if let Some(target) = &self.backup_to {
             Location::parse(target).map_err(|reason| format!("--backup-to {reason}"))?;
@@ -275,7 +276,7 @@ impl ExtraSettings {
     }
 }
 
-/// Refuses a list with only empty items, because an empty list of allowed names allows all names.
+/// Removes blank items. Fails if all items are blank, because an empty allowlist would allow everything.
 fn remove_blanks<T>(flag: &str, items: &mut Vec<T>, is_blank: fn(&T) -> bool) -> Result<(), String> {
     if !items.is_empty() && items.iter().all(is_blank) {
         return Err(format!("--{flag} is empty (expected at least one item)"));
@@ -284,7 +285,7 @@ fn remove_blanks<T>(flag: &str, items: &mut Vec<T>, is_blank: fn(&T) -> bool) ->
     Ok(())
 }
 
-/// Parses an empty command line, so that each default is written only in its declaration.
+/// Obtains the defaults by parsing an empty command line, to avoid repeating them outside the flag declarations.
 pub(super) fn defaults_of<T: Args + FromArgMatches>() -> T {
     let flags = T::augment_args(clap::Command::new("kvd")).mut_args(|flag| flag.env(None::<&'static str>));
     let defaults = flags.try_get_matches_from(["kvd"]).expect("each setting is optional");

@@ -22,7 +22,6 @@ use toml::de::{DeTable, DeValue};
 use super::values::lenient;
 use super::{ByteSize, Settings};
 
-/// The settings that a config file contains.
 #[derive(Debug)]
 pub(super) struct SettingsFile(Vec<Entry>);
 
@@ -64,7 +63,7 @@ pub enum FileError {
         /// The setting with the most similar name, if there is one.
         similar: Option<String>,
     },
-    /// The value of a setting has a wrong type.
+    /// A value has the wrong type.
     #[error("{place}: {name} is of type {found} (expected {expected})")]
     Type {
         /// The line that contains the setting.
@@ -85,7 +84,7 @@ pub enum FileError {
         name: String,
         /// The value in the file.
         found: String,
-        /// Why the parser of the setting refuses the value.
+        /// Why the value was rejected.
         reason: String,
     },
 }
@@ -95,7 +94,7 @@ pub enum FileError {
 pub struct Place {
     /// The file.
     pub path: PathBuf,
-    /// The number of the line, starting from 1.
+    /// The line number, starting at 1.
     pub line: usize,
 }
 
@@ -153,13 +152,13 @@ impl Kind {
         }
     }
 
-    /// Converts a TOML value to command-line strings. Returns `None` if the value has a wrong type.
+    /// Converts a TOML value to command-line strings. Returns `None` if it has the wrong type.
     fn values(self, value: &DeValue<'_>) -> Option<Vec<String>> {
         match (self, value) {
             (Self::Boolean, DeValue::Boolean(value)) => Some(vec![value.to_string()]),
             (Self::Number | Self::Size, DeValue::Integer(value)) => Some(vec![value.to_string()]),
             (Self::Text | Self::Size, DeValue::String(value)) => Some(vec![value.to_string()]),
-            // `kvd config` prints a number as a string if it is too large for an integer of TOML.
+            // `kvd config` prints a number as a string if it is too large for a TOML integer.
             (Self::Number, DeValue::String(value))
                 if value.parse().is_ok_and(|number: u64| i64::try_from(number).is_err()) =>
             {
@@ -276,7 +275,7 @@ fn lookalike(line: &str) -> &'static str {
     }
 }
 
-/// Returns the reason why the parser of a flag refuses a value.
+/// Extracts why a flag's value was rejected.
 fn reason(error: &clap::Error) -> String {
     match (error.source(), error.get(ContextKind::ValidValue)) {
         (Some(source), _) => source.to_string(),
@@ -285,8 +284,7 @@ fn reason(error: &clap::Error) -> String {
     }
 }
 
-/// Returns the setting whose name is most similar to `name`. Returns `None` if the difference is
-/// too large for a typing error.
+/// Returns the setting that `name` is most likely a typo of, if any is close enough.
 fn similar(definitions: &clap::Command, name: &str) -> Option<String> {
     let parser = definitions.clone().no_binary_name(true).disable_help_flag(true);
     let error = parser.try_get_matches_from([format!("--{name}")]).err()?;

@@ -11,7 +11,7 @@ use super::headings::{AUTH, CLIENT_TLS, CLUSTER, ETCD, NETWORK, PEER_TLS, TLS};
 use super::url::{Advertised, Dials, Url, Urls};
 use crate::node::address::Address;
 
-/// The settings for ports with several URLs, or with certificates of their own.
+/// Listener settings: multiple URLs per port, and per-port TLS.
 #[derive(Clone, Debug, Default, Args)]
 #[command(about = None, long_about = None)]
 #[non_exhaustive]
@@ -119,7 +119,7 @@ pub struct ListenSettings {
     pub metrics_without_login: bool,
 }
 
-/// The settings of the ports contradict each other.
+/// The listener settings are inconsistent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{found} needs {needed}")]
 #[non_exhaustive]
@@ -150,11 +150,11 @@ pub(crate) struct Port {
     /// "client", "peer" or "metrics".
     pub(crate) name: &'static str,
     pub(crate) urls: Vec<Url>,
-    /// Whether the operator has given URLs, whose hosts have the same meaning as in etcd.
+    /// Whether the listen URLs were set explicitly. If so, their hosts are interpreted as in etcd.
     pub(crate) has_own_urls: bool,
-    /// Options without an identity ask for a self-signed certificate.
+    /// If no identity is set, a self-signed certificate is generated.
     pub(crate) tls: TlsOptions,
-    /// Whether a connection of this kind uses TLS.
+    /// Whether any connection on this port uses TLS.
     pub(crate) uses_tls: bool,
     pub(crate) callers: Callers,
 }
@@ -180,7 +180,7 @@ impl NetworkConfig {
     pub(crate) fn advertised(&self) -> Advertised {
         let client = advertised(&self.listen.client_urls, &self.client_address, &self.client_listeners());
         let peer = advertised(&self.listen.peer_urls, &self.peer_address, &self.peer_listeners());
-        // A node that advertises a URL without TLS beside --tls-ca belongs to a cluster that has not switched yet.
+        // --tls-ca with a plaintext advertised URL means that the cluster is still migrating to TLS, so allow both.
         let dials = if self.listen.peer_tls_only || (self.encryption.is_some() && peer.is_encrypted()) {
             Dials::Tls
         } else if self.has_peer_certificate() {
@@ -278,7 +278,7 @@ impl NetworkConfig {
 }
 
 impl Port {
-    /// The address of each socket, with one URL for each of its schemes.
+    /// Groups the URLs by socket address, keeping one URL per scheme.
     pub(crate) fn sockets(&self) -> Vec<(Address, Vec<Url>)> {
         let mut sockets = Vec::<(Address, Vec<Url>)>::new();
         for url in &self.urls {
@@ -309,7 +309,7 @@ impl Port {
 
     fn checked(self, is_self_signed: bool) -> Result<Self, ListenError> {
         let name = self.name;
-        // etcd accepts certificates beside URLs without TLS, so these cause only a warning.
+        // Like etcd, allow certificates to be configured with plaintext URLs. This only causes a warning.
         let wants_tls = self.uses_tls || (self.tls.authority.is_some() && !self.has_own_urls);
         if wants_tls && self.tls.identity.is_none() && !is_self_signed {
             let needed = format!("a certificate: add --{name}-cert and --{name}-key");
@@ -347,7 +347,8 @@ fn check_advertised(port: &str, given: &[Url], stored: &Address) -> Result<(), L
     needs(format!("--{port}-urls"), format!("a URL with {stored}, the address of --advertise-{port}"))
 }
 
-/// Without given URLs, the stored address gets the scheme of its listener, or else that of the first listener.
+/// Returns the URLs to advertise, with `stored` first. The default is `stored`, with the scheme of the matching listener
+/// or, failing that, the first listener.
 fn advertised(given: &[Url], stored: &Address, listening: &[Url]) -> Urls {
     let listener = listening.iter().find(|url| url.address() == stored).or(listening.first());
     let mut urls = listeners(given, Url::new(stored.clone(), listener.is_some_and(Url::is_encrypted)));

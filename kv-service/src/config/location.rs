@@ -3,11 +3,10 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-/// The address of a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Location {
     Directory(PathBuf),
-    /// The prefix has no `/` at its ends, and can be empty.
+    /// `prefix` has no leading or trailing `/`, and may be empty.
     Bucket {
         name: String,
         prefix: String,

@@ -40,23 +40,23 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     start_with(filter, format, false)
 }
 
-/// Like [`start`]. The JSON format has the fields of etcd's log.
+/// Like [`start`], but JSON output uses etcd's field names.
 ///
 /// # Errors
-/// The errors of [`start`].
+/// See [`start`].
 pub fn start_as_etcd(filter: &str, format: LogFormat) -> Result<(), ParseError> {
     start_with(filter, format, true)
 }
 
-/// Writes a line to standard error after those of the log, and waits for it unless that output is stuck. Unlike
-/// `eprintln!`, the call never panics, so it suits a final message before exit.
+/// Queues a line behind any pending log output and waits until it is written, unless the output is stuck. Unlike
+/// `eprintln!`, this never panics, so it is safe for a final message before exit.
 pub fn write_line(text: &str) {
     log_queue::push(format!("{text}\n").into_bytes());
     log_queue::flush();
 }
 
-/// Sends all later lines to these outputs: `stderr`, `stdout` or files. Standard error replaces a file that cannot be
-/// opened, and the result has a warning about it.
+/// Redirects logging to `outputs`: `stderr`, `stdout` or file paths. If a file cannot be opened, falls back to standard
+/// error and returns a warning.
 #[must_use]
 pub fn write_to(outputs: &[String]) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -102,7 +102,7 @@ fn start_with(filter: &str, format: LogFormat, is_etcd: bool) -> Result<(), Pars
     Ok(())
 }
 
-/// Puts the fields of etcd's log before those of `kvd`, in etcd's order.
+/// A JSON formatter that prepends etcd's log fields, in etcd's order, to kvd's own.
 struct EtcdFields(Format<Json>);
 
 impl<S, N> FormatEvent<S, N> for EtcdFields
@@ -122,7 +122,7 @@ where
         let (source, message) = (event.metadata(), own["message"].as_str().unwrap_or_default());
         let level = if source.name() == FATAL { FATAL } else { etcd_level(*source.level()) };
         write!(out, r#"{{"level":"{level}","ts":{},"#, own["timestamp"])?;
-        // An event about another node has its own `caller`.
+        // Avoid a duplicate key: some events already use `caller` to identify another node.
         if own.get("caller").is_none() {
             let file = source.file().unwrap_or_else(|| source.target());
             write!(out, r#""caller":{},"#, json!(format!("{file}:{}", source.line().unwrap_or(0))))?;
@@ -222,7 +222,7 @@ impl Write for Queued {
     }
 }
 
-/// Like [`Queued`], and escapes the control characters that JSON allows.
+/// Like [`Queued`], but also escapes the control characters that JSON leaves unescaped.
 struct PrintableJson;
 
 impl Write for PrintableJson {
@@ -237,8 +237,8 @@ impl Write for PrintableJson {
     }
 }
 
-/// Checks the value of `--log`, and removes the white space around its parts. Without this check,
-/// [`EnvFilter`] would take a misspelt level for a module name, and log nothing.
+/// Validates `--log` and trims whitespace around its directives. Without this check, [`EnvFilter`] would treat a misspelt
+/// level as a module name and log nothing.
 pub(crate) fn check_filter(filter: &str) -> Result<String, String> {
     let filter = &items(filter.split(',')).join(",");
     for level in filter.split(',').filter(|part| !part.contains('=') && !is_target(part)) {
@@ -247,8 +247,7 @@ pub(crate) fn check_filter(filter: &str) -> Result<String, String> {
     EnvFilter::try_new(filter).map(|_| filter.to_owned()).map_err(|error| error.to_string())
 }
 
-/// Whether a part of a filter names a crate of the node, a module or a span. Without a level, such a part
-/// enables all levels.
+/// Whether a filter directive names one of our crates, a module or a span. A bare target enables all levels.
 fn is_target(part: &str) -> bool {
     ["raft", "kv"].iter().any(|ours| part.starts_with(ours)) || part.contains("::") || part.contains('[')
 }

@@ -98,19 +98,19 @@ pub struct Config {
     pub client_address: Address,
     /// The address at which other nodes reach this node.
     pub peer_address: Address,
-    /// The peer addresses of the `--join` list, sorted and without duplicates. The list contains
-    /// this node's own address only if the node is to create a cluster.
+    /// The peer addresses in `--join`, sorted and deduplicated. Includes this node's own address only when bootstrapping
+    /// a new cluster.
     pub join: Vec<Address>,
     /// The certificates, or `None` for connections without encryption.
     pub encryption: Option<Encryption>,
-    /// The timeout of a request whose client sets none.
+    /// Default timeout for requests that do not specify one.
     pub request_timeout: Duration,
     /// The maximum number of connected clients.
     pub max_clients: u32,
-    /// The memory for the requests, responses, streams and watches of all clients together, in bytes. The
-    /// node adds 64 MiB that long requests cannot use.
+    /// Memory budget in bytes, shared by the requests, responses, streams and watches of all clients. The node adds a 64
+    /// MiB reserve that large requests cannot use.
     pub request_memory: usize,
-    /// The limits for the size of the store, and for the size and the age of its history.
+    /// Limits on store size, history size and history age.
     pub limits: Limits,
     /// The options of the consensus algorithm.
     pub raft: Options,
@@ -181,7 +181,7 @@ impl Config {
     }
 }
 
-/// The reason why the options of a node are invalid.
+/// Why a node's configuration is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
@@ -294,7 +294,7 @@ impl TryFrom<Settings> for Config {
 }
 
 impl Config {
-    /// With `allows_port_0`, an advertised port 0 stands for the port that the node gets at its start.
+    /// If `allows_port_0`, an advertised port 0 is a placeholder for the port that the OS assigns at startup.
     fn checked(settings: Settings, allows_port_0: bool) -> Result<Self, ConfigError> {
         if settings.name.is_empty() {
             return Err(ConfigError::EmptyName);
@@ -315,7 +315,7 @@ impl Config {
         let (joins_existing, encryption) = (settings.join_existing, settings.tls.encryption()?);
         let mut config = Self { encryption, ..Self::unchecked(settings) };
         check_reachable("client", &config.client_address, allows_port_0)?;
-        // The other nodes of the list would not learn the port.
+        // Allow peer port 0 only for a single node, because other members could not discover the assigned port.
         let is_alone = config.join.iter().all(|address| *address == config.peer_address);
         check_reachable("peer", &config.peer_address, allows_port_0 && is_alone)?;
         config.join = join_list(config.join, &config.peer_address, joins_existing)?;

@@ -1,6 +1,6 @@
-//! The resolved configuration of a node, which is all that the rest of the crate sees of the settings.
+//! A node's resolved configuration. The rest of the crate reads settings only through these types.
 //!
-//! Each group is named after its consumer and reaches it whole. Defaults are applied here, so `None` means that a
+//! Settings are grouped into one struct per consuming component. Defaults are already applied, so `None` means that a
 //! feature is off.
 
 use std::collections::BTreeMap;
@@ -25,10 +25,10 @@ use crate::store::{Footprint, bcrypt};
 use crate::tasks::deletions::{UNDO_STAY, WATCH_STAY};
 use crate::tasks::retention::Limits;
 
-/// With at most this many cores, waking a worker costs more than a small request.
+/// Up to this many cores, the consensus thread also serves clients, because waking a worker costs more than a small
+/// request.
 const FEW_CORES: usize = 2;
 
-/// Everything that a node needs to know in order to start.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeConfig {
     pub(crate) name: String,
@@ -71,14 +71,15 @@ impl NodeConfig {
         }
     }
 
-    /// Fits the log of a small store into an eighth of the memory, for a data directory on tmpfs.
+    /// For a data directory on tmpfs, lowers the log limits so that a small store's log fits in an eighth of the memory
+    /// limit.
     pub(crate) fn fit_log(&mut self) {
         let limit = self.memory.limit;
         let fit = |bytes: u64, parts| Limit::fit(limit, bytes as usize, parts) as u64;
         self.log.segment_bytes = self.tmpfs_segment_bytes();
         self.raft.max_lag_bytes = fit(self.raft.max_lag_bytes, 32);
         self.snapshots.every_bytes = Limit::fit(limit, self.snapshots.every_bytes, 32);
-        // The entries up to the next aligned index can have any size.
+        // Disable snapshot alignment, because the log could grow by any amount before the next aligned index.
         self.snapshots.alignment = 1;
     }
 
@@ -86,7 +87,7 @@ impl NodeConfig {
         Limit::fit(self.memory.limit, self.log.segment_bytes as usize, 64) as u64
     }
 
-    /// A node with `--upgrade-trial` keeps the flat layout, which the previous release opens.
+    /// Settings for an etcd takeover. `--upgrade-trial` keeps the flat layout, so that the previous release can open it.
     pub(crate) fn takeover(&self) -> TakeoverConfig {
         let is_on_tmpfs = self.memory.limit.is_some_and(|limit| limit.includes(&self.dir));
         TakeoverConfig {
@@ -125,7 +126,7 @@ impl NodeConfig {
             settings.push(("backup-retention", time(backup.retention)));
         }
         if let Some(limit) = self.memory.limit.map(Limit::bytes) {
-            // Machines of different sizes are no problem while each one has enough memory.
+            // Report any sufficient limit as "enough", so that differently sized machines are not flagged as a mismatch.
             let is_enough = needed_limit(Footprint { live: quota, ..Footprint::default() }) <= limit;
             settings
                 .push(("memory-limit", if is_enough { "enough".to_owned() } else { format!("{limit} B") }));
@@ -143,11 +144,11 @@ pub(crate) struct NetworkConfig {
     pub(crate) client_address: Address,
     /// The address that the node advertises to its peers.
     pub(crate) peer_address: Address,
-    /// Contains this node only if it is to create a cluster.
+    /// Includes this node only when bootstrapping a new cluster.
     pub(crate) join: Vec<Address>,
     pub(crate) encryption: Option<Encryption>,
     pub(crate) max_clients: u32,
-    /// The permissions of Unix sockets. Without them, the umask applies.
+    /// File mode for Unix sockets. If unset, the umask applies.
     pub(crate) socket_mode: Option<u32>,
     pub(super) listen: ListenSettings,
 }
@@ -213,7 +214,6 @@ impl StartupConfig {
     }
 }
 
-/// What a takeover needs to know about the node.
 #[derive(Clone, Debug)]
 pub(crate) struct TakeoverConfig {
     pub(crate) dir: PathBuf,
@@ -226,7 +226,7 @@ pub(crate) struct TakeoverConfig {
     pub(crate) log_segment_bytes: u64,
     pub(crate) discards_v2_keys: bool,
     pub(crate) nests: bool,
-    /// Whether the member leaves out the others, as etcd does with `--force-new-cluster`.
+    /// Whether to drop all other members, as etcd's `--force-new-cluster` does.
     pub(crate) is_alone: bool,
 }
 
@@ -234,9 +234,9 @@ pub(crate) struct TakeoverConfig {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ThreadsConfig {
     pub(crate) workers: usize,
-    /// Whether idle workers must release their memory, because the limit is too low for so many.
+    /// Whether idle workers release their memory. Set if there are too many workers for the memory limit.
     pub(crate) trims_idle_workers: bool,
-    /// Whether the consensus thread also serves light connections.
+    /// Whether the consensus thread also serves lightly loaded connections.
     pub(crate) shares_consensus_thread: bool,
 }
 
@@ -255,16 +255,16 @@ impl ThreadsConfig {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MemoryConfig {
-    /// An embedded node shares its process, and has no limit.
+    /// `None` for an embedded node, which shares its process with the application.
     pub(crate) limit: Option<Limit>,
-    /// The budget for the requests of all clients together.
+    /// Request memory budget, shared by all clients.
     pub(crate) request_bytes: usize,
 }
 
 /// How the node executes requests. Every handler in `service` and `server` can read it as `parts().config`.
 #[derive(Clone, Debug)]
 pub(crate) struct ServiceConfig {
-    /// The timeout of a request whose client sets none.
+    /// Default timeout for requests that do not specify one.
     pub(crate) request_timeout: Duration,
     /// Requests that take longer than this are logged.
     pub(crate) slow_request: Duration,
@@ -275,11 +275,11 @@ pub(crate) struct ServiceConfig {
     pub(crate) retention: Limits,
     /// The number of earlier revisions that periodic compaction keeps.
     pub(crate) history_revisions: Option<u64>,
-    /// How long the values of a large delete stay in the history.
+    /// How long the history retains values removed by a large delete.
     pub(crate) deleted_stay: Duration,
     /// Whether the `Snapshot` RPC sends etcd's format.
     pub(crate) etcd_snapshots: bool,
-    /// The bcrypt cost for new passwords. Without it, they use PBKDF2.
+    /// The bcrypt cost for new passwords. `None` selects PBKDF2.
     pub(crate) bcrypt_cost: Option<u8>,
     /// Whether a client can authenticate with its certificate on some listener.
     pub(crate) has_certificate_users: bool,
@@ -287,7 +287,7 @@ pub(crate) struct ServiceConfig {
 
 impl ServiceConfig {
     fn resolve(config: &Config, extra: &ExtraSettings, network: &NetworkConfig) -> Self {
-        // A program that embeds a node sets the size directly.
+        // Embedding applications set `history_bytes` without the flag, so treat any non-default value as explicit too.
         let has_history_size = extra.has_history_size || config.limits.history_bytes != DEFAULT_HISTORY_BYTES;
         let progress_interval = extra.watch_progress_interval.unwrap_or(DEFAULT_PROGRESS_INTERVAL);
         Self {
@@ -315,12 +315,12 @@ impl Default for ServiceConfig {
     }
 }
 
-/// Which callers the server admits, and for how long.
+/// Client access policy and token lifetime.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PolicyConfig {
     pub(crate) token_ttl: Option<Duration>,
     pub(crate) token_ttl_from_login: bool,
-    /// Whether the common name of a certificate is a user.
+    /// Whether a client certificate's common name (CN) is accepted as a user name.
     pub(crate) has_certificate_users: bool,
     pub(crate) has_json_gateway: bool,
     pub(crate) has_open_metrics: bool,
@@ -347,20 +347,21 @@ impl PolicyConfig {
 /// How a node joins its cluster, and what it publishes there.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Profile {
-    /// Whether the node joins only under a reserved id, and publishes its name and its client address at each start.
+    /// Whether to follow etcd's rules: join only with a reserved ID, and publish the name and client address at every
+    /// startup.
     pub(crate) is_like_etcd: bool,
-    /// Only nodes with the same token create a cluster together.
+    /// Nodes must share this token to bootstrap a cluster together.
     pub(crate) token: Option<String>,
     /// The advertised URLs, if the settings contain any.
     pub(crate) peer_urls: Vec<String>,
     pub(crate) client_urls: Vec<String>,
-    /// The number of learners at which etcd's call `MemberAdd` refuses another one.
+    /// Maximum number of learners that the etcd `MemberAdd` RPC allows.
     pub(crate) max_learners: Option<usize>,
     /// Whether a single node bootstraps immediately, even if another cluster expects a member at its address.
     pub(crate) creates_at_once: bool,
-    /// Whether the data directory has other addresses for this member than its settings.
+    /// Whether the configured addresses differ from those recorded in the data directory.
     pub(crate) has_moved: bool,
-    /// Whether the node keeps the cluster version from rising.
+    /// Whether `--upgrade-trial` is set, which holds back the cluster version.
     pub(crate) is_on_trial: bool,
 }
 
@@ -393,7 +394,7 @@ fn backup(config: &Config, extra: &ExtraSettings) -> Option<BackupConfig> {
     })
 }
 
-/// Fits the buffers of Raft into a small memory.
+/// Caps Raft's buffers at a fraction of the memory limit.
 fn fit_raft(mut raft: raft_core::Options, limit: Option<Limit>) -> raft_core::Options {
     raft.cache_bytes = Limit::fit(limit, raft.cache_bytes, 32);
     raft.max_inflight_bytes = Limit::fit(limit, raft.max_inflight_bytes, 64);

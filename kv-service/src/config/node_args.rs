@@ -1,5 +1,5 @@
-//! The settings of a node between parsing and validation. `kvd run` starts its log at this stage, and `kvd config` prints
-//! the settings even if they contradict each other.
+//! Node settings that are parsed but not yet validated. `kvd run` uses them to set up logging, and `kvd config` to print
+//! even an inconsistent configuration.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::node::remedies::RemedyTexts;
 
-/// The smallest quota, in bytes. The store counts this many bytes for each key, in addition to its length.
+/// Minimum quota in bytes, equal to the overhead that the store charges per key.
 const MIN_QUOTA: u64 = 100;
 
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub(crate) struct NodeArgs {
     pub(super) memory_warning: Option<String>,
 }
 
-/// Why a subcommand takes the settings of a node.
+/// What the subcommand uses the node settings for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Run,
@@ -50,7 +50,7 @@ impl NodeArgs {
         &self.run.settings.folder.dir
     }
 
-    /// The name and the advertised addresses in the settings. Those of `earlier` take the place of the defaults.
+    /// Returns the node's name and advertised addresses. Values not set explicitly come from `earlier`, if given.
     pub(crate) fn identity(&self, sources: &Sources, earlier: Option<&Member>) -> Identity {
         let settings = &self.run.settings;
         let flags = innermost(&sources.matches);
@@ -91,7 +91,7 @@ impl NodeArgs {
         LoggingConfig { filter: &settings.log, format: settings.log_format, outputs: &self.extra.log_to }
     }
 
-    /// The commands that remedies in error messages should name.
+    /// Selects kvd or etcd command names for the advice in error messages.
     pub(crate) const fn words(&self) -> &'static RemedyTexts {
         if self.extra.etcd_membership { RemedyTexts::ETCD } else { RemedyTexts::KVD }
     }
@@ -114,7 +114,7 @@ pub(super) fn check(
     purpose: Purpose,
     sources: &Sources,
 ) -> Result<Config, String> {
-    // Operators run `kvd config` before they stop etcd. A node with `--etcd-folder` examines its directory itself.
+    // Skip the check for `kvd config`, which is run while etcd is still up, and for `--etcd-folder`, which has its own.
     if purpose != Purpose::Show && !extra.etcd_folder {
         etcd::directory::refuse_other_data(&settings.folder.dir)?;
     }
@@ -127,7 +127,8 @@ pub(super) fn check(
     })
 }
 
-/// Only the binary refuses a useless quota: a test that embeds a node may want one.
+/// Cross-validates the settings. The minimum quota is enforced here, not in `Config`, so that embedded tests can go below
+/// it.
 fn combine(settings: Settings, extra: &ExtraSettings) -> Result<Config, String> {
     let quota = settings.quota.bytes();
     if quota < MIN_QUOTA {

@@ -8,7 +8,7 @@ use kv_client::input::units::{size_warning, time_warning};
 use super::ByteSize;
 use super::extra::{SIZES, TIMES};
 
-/// Returns a warning for each setting with an implausible value, among those whose name `is_checked`.
+/// Returns a warning for each implausible value. `is_checked` selects the settings to check, by name.
 pub(super) fn warnings(settings: &ArgMatches, is_checked: impl Fn(&str) -> bool) -> Vec<String> {
     let flag = |id: &str| format!("--{}", id.replace('_', "-"));
     let sizes = SIZES.iter().filter(|size| is_checked(&size.0.replace('_', "-"))).filter_map(
@@ -31,7 +31,7 @@ pub(super) fn warnings(settings: &ArgMatches, is_checked: impl Fn(&str) -> bool)
     sizes.chain(times).chain(dir).collect()
 }
 
-/// Returns a setting as the operator wrote it, and its value. Returns `None` if the subcommand lacks it.
+/// Returns a setting's raw text and parsed value, or `None` if it is unset or unknown to the subcommand.
 fn written<'a, T: Clone + Send + Sync + 'static>(settings: &'a ArgMatches, id: &str) -> Option<(&'a str, T)> {
     let value = settings.try_get_one::<T>(id).ok()??.clone();
     Some((settings.get_raw(id)?.next()?.to_str()?, value))

@@ -1,4 +1,4 @@
-//! Replaces port 0 in the settings by the ports that the operating system has chosen.
+//! Replaces port 0 in the settings with the ports that the OS assigned.
 
 use std::net::SocketAddr;
 
@@ -21,11 +21,11 @@ pub(super) fn replaced(address: &Address, number: u16) -> Option<Address> {
     (port.parse() == Ok(0_u16)).then(|| Address(format!("{host}:{number}")))
 }
 
-/// Gives each address with port 0 the port of the socket that fits it best.
+/// Replaces port 0 in every address with the port of the best-matching socket.
 pub(crate) fn resolve(config: &mut NodeConfig, sockets: &[Socket]) {
     let network = &mut config.network;
     let listen = &mut network.listen;
-    // The stored address must stay equal to that of its URL, so it takes the scheme of this URL.
+    // Resolve an address through its matching URL, so that both end up with the same port.
     let stored = |port, address: &Address, urls: &[Url]| {
         let url = urls.iter().find(|url| url.address() == address).cloned();
         resolved(sockets, port, &url.unwrap_or_else(|| Url::new(address.clone(), false))).address().clone()
@@ -53,7 +53,7 @@ pub(crate) fn resolve(config: &mut NodeConfig, sockets: &[Socket]) {
     config.membership.client_urls = listen.client_urls.iter().map(Url::to_string).collect();
 }
 
-/// Prefers the socket with the same URL, then one with the same scheme, and then one that has asked for port 0.
+/// Resolves port 0 in `url`. Prefers a socket with the same URL, then the same scheme, then one configured with port 0.
 pub(crate) fn resolved(sockets: &[Socket], port: &str, url: &Url) -> Url {
     let distance = |socket: &&Socket| {
         let has_fixed_port = replaced(socket.url.address(), 0).is_none();

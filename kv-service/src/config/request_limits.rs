@@ -2,7 +2,7 @@
 
 use kv_client::command::{Limits, MAX_COMMAND_BYTES, MAX_OPERATIONS, MAX_VALUE_BYTES};
 
-/// The limits that the operator sets. The node that receives a request from a client checks them.
+/// Configurable limits, enforced by the node that receives the client's request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RequestLimits {
     /// The maximum size of an etcd API write. If unset, the native protocol's limits apply.
@@ -15,13 +15,13 @@ impl RequestLimits {
     pub(crate) const MAX_REQUEST_BYTES: usize = Limits::WIDE.value_bytes;
     pub(crate) const MAX_TXN_OPS: usize = u16::MAX as usize;
 
-    /// The longest log entry. It does not depend on the settings, so every leader accepts what a follower forwards.
+    /// Maximum log entry size. It is not configurable, so any leader can accept whatever a follower forwards.
     pub(crate) const MAX_ENTRY_BYTES: usize = Limits::WIDE.command_bytes + crate::store::MAX_HEAD_BYTES;
 
-    /// etcd reads a message that exceeds its limit by this many bytes.
+    /// How far etcd's message size limit exceeds its request size limit.
     pub(crate) const SLACK_BYTES: usize = 512 << 10;
 
-    /// The longest message that the etcd API reads. Base64 makes a JSON request a third longer.
+    /// Maximum etcd API message size. Allows an extra third for base64 in JSON requests.
     pub(crate) fn message_bytes(self) -> usize {
         let bytes = self.max_request_bytes.map_or(0, |bytes| bytes + Self::SLACK_BYTES);
         bytes.max(MAX_COMMAND_BYTES) / 3 * 4 + (64 << 10)
@@ -31,7 +31,7 @@ impl RequestLimits {
         self.max_txn_ops.unwrap_or(MAX_OPERATIONS).min(Self::MAX_TXN_OPS)
     }
 
-    /// The limits of a client's wide transaction.
+    /// Returns `Limits::WIDE`, reduced to the sizes that clients may use under these settings.
     pub(crate) fn wide(self) -> Limits {
         let mut limits = Limits::WIDE;
         match self.max_request_bytes {

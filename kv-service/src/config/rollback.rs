@@ -47,12 +47,12 @@ pub(crate) enum RollbackStep {
     Install(Vec<PathBuf>),
 }
 
-/// The few etcd settings that a rollback reads. The others may be outdated or incomplete.
+/// The few etcd settings that a rollback needs. The rest of the configuration may be outdated or incomplete.
 #[derive(Debug)]
 pub(crate) struct RollbackConfig {
     pub(crate) dir: PathBuf,
     pub(crate) wal_dir: Option<PathBuf>,
-    /// These supply the scheme of a member whose URL the data does not record.
+    /// Used to find the scheme (`http` or `https`) of members that have no stored URL.
     pub(crate) peer_urls: Vec<Url>,
     pub(crate) warnings: Vec<String>,
 }

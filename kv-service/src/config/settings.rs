@@ -15,10 +15,10 @@ use super::headings::{CLUSTER, LIMITS, LOGGING, NETWORK, RAFT, STORAGE, TLS};
 use super::logging::{LogFormat, check_filter};
 use super::{Address, ByteSize, ExtraSettings};
 
-/// The default data directory for a user without a home directory. Service accounts usually have no home directory.
+/// The default data directory for users with no home directory, such as most service accounts.
 const SERVICE_DIRECTORY: &str = "/var/lib/kvd";
 
-/// The value of a time that has no limit.
+/// Keyword for an unlimited duration.
 const UNLIMITED: &str = "unlimited";
 
 /// The settings of a node.
@@ -149,7 +149,7 @@ pub struct TlsSettings {
 }
 
 impl Settings {
-    /// Makes a node without other nodes advertise loopback addresses instead of wildcards.
+    /// Makes a standalone node advertise loopback addresses instead of wildcards.
     pub(super) fn default_to_alone(&mut self) {
         if self.join.is_empty() && self.advertise_peer.is_none() {
             self.advertise_peer = Some(self.peer.reachable());
@@ -157,7 +157,7 @@ impl Settings {
         }
     }
 
-    /// Returns the definitions of all settings as flags of `clap`.
+    /// Returns a `clap` command with a flag for every setting.
     pub(super) fn definitions() -> clap::Command {
         Self::augment_args(clap::Command::new("kvd")).args(ExtraSettings::flags())
     }

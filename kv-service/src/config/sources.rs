@@ -1,9 +1,6 @@
-//! Combines the sources of the settings: flags, environment variables, a config file and
-//! defaults. Each source in this list has priority over the next source.
+//! Merges settings from flags, environment variables, a config file and defaults, in that order of precedence.
 //!
-//! `clap` applies flags, environment variables and defaults in this order, but does not support a
-//! file. So this module replaces the defaults by the values of the file before `clap` parses the
-//! command line.
+//! `clap` handles all of these except the file, so the file's values are installed as `clap` defaults before parsing.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -23,7 +20,6 @@ use super::{Action, Cli, plausibility, values};
 
 const PREFLIGHT: &str = "--preflight";
 
-/// A parsed command line of `kvd`.
 #[derive(Debug)]
 pub(crate) struct CommandLine {
     pub(crate) action: Action,
@@ -39,7 +35,7 @@ pub(crate) struct Sources {
 }
 
 impl CommandLine {
-    /// Also reads the environment and the config file. As in `clap`, a request for help is an error.
+    /// Parses the arguments, environment and config file. As in `clap`, `--help` is returned as an error.
     pub(crate) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Self, clap::Error> {
         let mut words: Vec<_> = words.into_iter().collect();
         let variables: Vec<_> = env::vars_os().collect();
@@ -55,7 +51,7 @@ impl CommandLine {
         if let Some([own, flags]) = etcd::recover::split(&words, &variables) {
             return Self::translated("run", etcd::translate(&flags, &variables)?)?.recovering(own);
         }
-        // `docker run IMAGE FLAGS` replaces the default command of the image.
+        // Default to `run`, because `docker run IMAGE FLAGS` replaces the image's default subcommand.
         if words.get(1).is_some_and(|first| is_setting(first)) {
             words.insert(1, "run".into());
         }
@@ -85,7 +81,7 @@ impl CommandLine {
         matches!(etcd::recognise(words), Some(("config", flags)) if flags.iter().any(|flag| flag == PREFLIGHT))
     }
 
-    /// Parses the result of the translation of etcd's settings as the flags of `subcommand`.
+    /// Parses translated etcd settings as flags of `subcommand`.
     pub(super) fn translated(subcommand: &str, translation: Translation) -> Result<Self, clap::Error> {
         let restrict = |setting: Arg| match setting.get_long() {
             Some(name) if TUNING.contains(&name) => setting,
@@ -98,7 +94,7 @@ impl CommandLine {
         Self::new(matches, None, Some(translation))
     }
 
-    /// Turns the command line that starts a node of etcd into the one that recovers it, with these additional flags.
+    /// Converts a parsed `kvd etcd` command into `kvd recover` for the same node, with the additional `flags`.
     fn recovering(self, flags: Vec<OsString>) -> Result<Self, clap::Error> {
         let Action::Run(mut node) = self.action else { unreachable!("the translation is for kvd run") };
         node.purpose = Purpose::Repair;
@@ -129,7 +125,7 @@ impl Sources {
         self.etcd.is_some()
     }
 
-    /// Whether the operator has chosen the value of a setting that has a default. `id` is the name of its field.
+    /// Whether the setting with field name `id` was set explicitly. Only meaningful for settings that have a default.
     pub(super) fn is_set(&self, id: &str) -> bool {
         let name = id.replace('_', "-");
         if self.etcd.as_ref().is_some_and(|etcd| etcd.is_default(&name)) {
@@ -141,7 +137,7 @@ impl Sources {
 
     /// Warns of ignored etcd flags, and of values that are probably mistakes, such as a size without a unit.
     pub(super) fn warnings(&self) -> Vec<String> {
-        // etcd flags have fixed units.
+        // Skip translated settings: etcd flags have fixed units, so a unit cannot be forgotten.
         let is_own = |name: &str| self.translated_from(name).is_none();
         let mut warnings = plausibility::warnings(innermost(&self.matches), is_own);
         warnings.extend(self.etcd.iter().flat_map(|etcd| etcd.notes.clone()));
@@ -176,8 +172,8 @@ fn is_setting(word: &OsStr) -> bool {
     name.is_some_and(|name| !matches!(name, b"" | b"help" | b"version"))
 }
 
-/// Replaces the defaults of a subcommand by the settings of the file. `names` selects the subcommand, for
-/// example `["snapshot", "restore"]`.
+/// Installs the config file's values as a subcommand's defaults. `names` is the subcommand path, for example
+/// `["snapshot", "restore"]`.
 fn with_defaults(command: clap::Command, names: &[&str], file: &SettingsFile) -> clap::Command {
     match names {
         [] => command.mut_args(|flag| file.replace_default(flag)),

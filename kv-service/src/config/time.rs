@@ -24,7 +24,7 @@ const MONTHS: [&str; 12] = [
 ];
 const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
-/// Names of zones that have only one meaning, with their offsets in minutes.
+/// Unambiguous time zone abbreviations, with their UTC offsets in minutes.
 const ZONES: [(&str, i64); 15] = [
     ("z", 0),
     ("utc", 0),
@@ -45,7 +45,7 @@ const ZONES: [(&str, i64); 15] = [
 
 const EXPECTED: &str = "expected a time with its zone, such as 2026-03-01T14:05:00Z or \"2026-03-01 15:05 +01:00\", or \"20m ago\"";
 
-/// Shows milliseconds since 1970 in the form that `--to-time` takes.
+/// Unix time in milliseconds, displayed in a format that `--to-time` accepts.
 pub(crate) struct Time(pub(crate) u64);
 
 impl fmt::Display for Time {
@@ -86,7 +86,8 @@ pub(crate) fn age(text: &str) -> Option<Duration> {
     }
 }
 
-/// A time needs its zone, because a guess could restore a state from after the mistake.
+/// Parses a restore time. Dates require a time zone, because a wrong guess could restore to after the mistake being
+/// undone.
 pub(crate) fn parse(text: &str, now: SystemTime) -> Result<SystemTime, &'static str> {
     let time = match age(text) {
         Some(age) => now.checked_sub(age),
@@ -95,7 +96,7 @@ pub(crate) fn parse(text: &str, now: SystemTime) -> Result<SystemTime, &'static 
     time.ok_or(EXPECTED)
 }
 
-/// Reads seconds since 1970, as `date +%s` and the metrics have them, or milliseconds.
+/// Parses Unix time in seconds (as in `date +%s` and the metrics) or milliseconds.
 fn since_1970(text: &str) -> Option<SystemTime> {
     let text = text.strip_prefix('@').unwrap_or(text);
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
@@ -112,7 +113,7 @@ fn digits(text: &str) -> Option<u64> {
     text.parse().ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// The parts of a time, which can come in any order.
+/// Timestamp components, which may appear in any order.
 #[derive(Default)]
 struct Parts {
     year: Option<u64>,
@@ -121,7 +122,7 @@ struct Parts {
     /// Hours, minutes and seconds, with colons.
     clock: Option<String>,
     is_afternoon: Option<bool>,
-    /// In minutes. A number has priority over a name.
+    /// Numeric UTC offset in minutes. Overrides `named_offset`.
     offset: Option<i64>,
     named_offset: Option<i64>,
     has_other_name: bool,

@@ -14,7 +14,7 @@ pub struct Url {
     is_encrypted: bool,
 }
 
-/// The text is not a valid URL of a port.
+/// The text is not a valid listen or advertise URL.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{found:?} is not a URL (expected http://HOST:PORT, https://HOST:PORT, unix://PATH or unixs://PATH)")]
 #[non_exhaustive]
@@ -28,7 +28,7 @@ impl Url {
         Self { address, is_encrypted }
     }
 
-    /// The address, as the configuration of a cluster stores it.
+    /// The address, in the form stored in the cluster membership.
     #[must_use]
     pub const fn address(&self) -> &Address {
         &self.address
@@ -69,7 +69,7 @@ impl FromStr for Url {
     }
 }
 
-/// The URLs at which others reach this node.
+/// The URLs at which clients and peers reach this node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Advertised {
     pub(crate) client: Urls,
@@ -80,21 +80,21 @@ pub(crate) struct Advertised {
 /// The schemes with which a node can connect to other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Dials {
-    /// The peer port has no certificate.
+    /// Plaintext only, because the peer port has no certificate.
     #[default]
     Plain,
-    /// The URL of each member decides.
+    /// Plaintext or TLS, depending on each member's URL.
     Both,
-    /// The settings forbid plain text.
+    /// TLS only, because the settings forbid plaintext.
     Tls,
 }
 
 impl Dials {
-    /// What a member with this URL needs, if this node cannot reach it.
+    /// If this node cannot dial `url`'s scheme, describes the missing requirement for an error message.
     pub(crate) const fn lacks(self, url: &Url) -> Option<&'static str> {
         match (self, url.is_encrypted()) {
             (Self::Plain, true) => Some(
-                "a certificate on each member: first start all with --peer-cert (etcd's --peer-cert-file)",
+                "a certificate on each member: first start all members with --peer-cert (etcd's --peer-cert-file)",
             ),
             (Self::Tls, false) => Some(
                 "TLS, because of --tls-ca or --peer-tls-only (etcd's --peer-client-cert-auth): use https",
@@ -104,17 +104,17 @@ impl Dials {
     }
 }
 
-/// The advertised URLs of one port. The first one has the address that the cluster stores.
+/// One port's advertised URLs. The first holds the address stored in the cluster membership.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Urls(pub(crate) Vec<Url>);
 
 impl Urls {
-    /// Whether the stored address of this node uses TLS.
+    /// Whether the first URL uses TLS.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.0.first().is_some_and(Url::is_encrypted)
     }
 
-    /// The URLs of the member with this stored address. A node knows further URLs only of itself.
+    /// The URLs of the member at `address`: the full list for this node, or a single inferred URL for any other member.
     pub(crate) fn of(&self, address: &str) -> Vec<String> {
         match self.0.first() {
             _ if address.is_empty() => Vec::new(),

@@ -12,8 +12,8 @@ use raft_net::tls::TlsVersion;
 
 use super::{Address, AddressError, ByteSize, LogFormat, Url, UrlError};
 
-/// Makes a command and its subcommands ignore white space around values, in addition to the rules that
-/// `kvctl` shares. An empty item of a list becomes [`Address::BLANK`].
+/// Applies the lenient parsing shared with `kvctl` to a command and its subcommands, and also trims whitespace around
+/// values. An empty list item becomes [`Address::BLANK`].
 pub(super) fn lenient(command: Command) -> Command {
     fn trimming(command: Command) -> Command {
         command.mut_args(trim_value).mut_subcommands(trimming)
@@ -56,7 +56,7 @@ fn url(text: &str) -> Result<Url, UrlError> {
     if text.is_empty() { Ok(Url::new(Address::BLANK, false)) } else { text.parse() }
 }
 
-/// Returns the values of a setting in their clean form, or `None` if the setting is not set.
+/// Returns a setting's normalised values, or `None` if it is unset.
 pub(super) fn clean(settings: &ArgMatches, setting: &Arg) -> Option<Vec<String>> {
     let id = setting.get_id().as_str();
     let written = settings.get_raw(id)?.map(|value| value.to_string_lossy());

@@ -37,7 +37,6 @@ pub(super) async fn run(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve
     }
 }
 
-/// The tasks take their handles from the parts of the service.
 async fn tasks(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve, note: Note) -> Infallible {
     let Parts { node, local, connector, dir, shared, election_timeout, budget, profile, forwarder, .. } =
         service.parts();
@@ -64,7 +63,8 @@ async fn tasks(service: Arc<Service>, fs: impl Fs, log_reserve: Reserve, note: N
         boxed(clock::run(clock.clone(), node.clone(), *election_timeout)),
         boxed(service.run_retention()),
         boxed(health.run(node.clone(), watches.clone(), *election_timeout)),
-        // Each applied batch wakes the notifier. In its own task, that does not poll this future's callers.
+        // Spawn the notifier separately: it wakes on every applied batch, which would otherwise poll all enclosing
+        // futures.
         boxed(Workers::default().run(watches.clone().run(node.clone(), workers.clone()))),
         boxed(workers.run(Arc::clone(budget).evict_hoarders())),
         boxed(leases.run(node.clone(), clock)),

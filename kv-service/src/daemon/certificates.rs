@@ -15,13 +15,13 @@ use crate::config::url::Dials;
 pub struct CertificateFindings {
     /// Problems that prevent startup, or make clients or peers reject the node.
     pub errors: Vec<String>,
-    /// A file cannot be checked, or a port accepts connections that the operator may not expect.
+    /// Non-fatal problems: a file could not be checked, or a port accepts connections that the operator may not expect.
     pub warnings: Vec<String>,
 }
 
 impl CertificateFindings {
-    /// Reads the files of all ports with TLS. A file that cannot be read causes only a warning, because the settings
-    /// can be meant for another machine or another user.
+    /// Checks the certificate files of all TLS ports. An unreadable file is only a warning, because the settings may be
+    /// intended for another machine or user.
     pub(crate) fn examine(network: &NetworkConfig) -> Self {
         let mut findings = Self::default();
         let plan = match network.plan() {

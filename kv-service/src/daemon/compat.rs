@@ -12,10 +12,10 @@ pub fn run(config: Config) -> Result<(), RunError> {
     run_with(config, &ExtraSettings::default())
 }
 
-/// Like [`run`], with further settings.
+/// Like [`run`], with additional settings.
 ///
 /// # Errors
-/// The errors of [`run`].
+/// See [`run`].
 pub fn run_with(config: Config, extra: &ExtraSettings) -> Result<(), RunError> {
     run_node(NodeConfig::resolve(config, extra))
 }

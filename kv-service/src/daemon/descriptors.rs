@@ -5,8 +5,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::config::ListenUrls;
 
-/// The descriptors for the log, the snapshots, the runtimes and the connections to other nodes. A mapped segment needs
-/// no descriptor.
+/// Descriptors reserved for the log, snapshots, runtimes and outgoing peer connections. Memory-mapped log segments do not
+/// hold a descriptor.
 const OWN: u64 = 192;
 
 /// The maximum number of connections to the peer port.
@@ -28,7 +28,6 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    /// Returns the limits for this process, with at most `max_clients` clients.
     pub(super) fn of_process(max_clients: u32, listen: &ListenUrls<'_>) -> Self {
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let limits = Self::within(open_files, max_clients, listen);
@@ -59,7 +58,7 @@ impl Connections {
     }
 }
 
-/// Raises the limit of open files to its maximum.
+/// Raises the soft open-file limit to the hard limit.
 pub(super) fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };

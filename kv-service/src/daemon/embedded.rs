@@ -1,4 +1,4 @@
-//! Runs a node of the key-value store inside a program, for example in a test.
+//! Embeds a key-value store node in an application or a test.
 
 use std::fmt;
 use std::future::pending;
@@ -22,7 +22,7 @@ use crate::node::network::Network;
 /// The name of a node that [`Node::alone`] starts.
 const ALONE: &str = "embedded";
 
-/// The size of the buffer between a client and the node, in bytes for each direction.
+/// Buffer size of an in-memory client connection, per direction.
 const STREAM_BYTES: usize = 64 << 10;
 
 /// A running node. If the program drops this value, the node stops in the background, and no
@@ -52,8 +52,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts the only node of a cluster. The node listens on no port, so only this program can use
-    /// it.
+    /// Starts a single-node cluster. The node opens no ports, so only this process can use it.
     ///
     /// # Errors
     /// [`StartError`]: the directory cannot be used, for example because another node uses it.

@@ -23,17 +23,17 @@ pub enum RunError {
     /// The listen settings are invalid.
     #[error("cannot start: {0}")]
     Listen(#[from] ListenError),
-    /// The node stopped to protect the safety of Raft. [`Halt`] contains the cause.
+    /// The node stopped to preserve Raft safety. [`Halt`] contains the cause.
     #[error("stopped: {0}")]
     Halted(#[from] Halt),
     /// The node stopped, because its cluster was recovered without it.
     #[error("stopped: {reason}")]
     #[non_exhaustive]
     Superseded {
-        /// The evidence, and what the operator can do.
+        /// How this was detected, and what the operator can do.
         reason: String,
     },
-    /// A task has panicked, which is a bug.
+    /// A task panicked, which is a bug.
     #[error("stopped by a bug: {0}")]
     Panicked(#[from] JoinError),
     /// The node stopped without a reason, which is a bug.
@@ -41,8 +41,8 @@ pub enum RunError {
     Ended,
 }
 
-/// Returns the message of an error, with a remedy that names the commands in `remedies`. `input` is the path that the
-/// failed command has read.
+/// Formats an error with advice that uses the commands in `remedies`. If `input`, the path that the command read, is a
+/// corrupt data directory, also explains how to salvage it.
 pub(crate) fn explain(
     error: &(dyn Error + 'static),
     remedies: &'static RemedyTexts,

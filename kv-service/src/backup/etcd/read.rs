@@ -1,4 +1,4 @@
-//! Reads a snapshot of etcd 3.4 to 3.6: a [database](super), followed by its SHA-256 hash.
+//! Reads an etcd 3.4 to 3.6 snapshot: a [database](super) followed by its SHA-256 hash.
 //!
 //! etcd's members and alarms are not restored. A kvd backup in this format yields exactly the state that was saved.
 
@@ -30,10 +30,10 @@ use crate::store::{Builder, Keep, Loaded, MAX_COUNTED};
 use bbolt::Database;
 pub(in crate::backup) use bbolt::{is_database, last_commit};
 
-/// The number of bytes that the check of the hash reads at once.
+/// Read buffer size for hash verification.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Receives the records of the bucket `key`, in their order.
+/// Callback that receives the records of the `key` bucket in order.
 type AddRecord<'a> = &'a mut dyn FnMut(Record<'_>) -> Result<(), ReadError>;
 
 /// Whether a database is a kvd backup that etcd has not changed.
@@ -41,7 +41,8 @@ pub(in crate::backup) fn is_backup(file: &File, length: u64) -> bool {
     Database::is_unchanged_with(file, length, SUPPLEMENT)
 }
 
-/// Whether a database could be a kvd backup whose marker is corrupt. Its restore would not advance the revision.
+/// Whether a database could be a kvd backup with a corrupt marker. If it were mistaken for an etcd snapshot, restoring it
+/// would not bump the revision.
 pub(in crate::backup) fn needs_hash_check(file: &File, length: u64) -> bool {
     length % BLOCK_BYTES == HASH_BYTES && Database::is_unchanged(file)
 }
@@ -61,7 +62,7 @@ pub(in crate::backup) fn read_backup(file: &File, length: u64, keep: Keep) -> Re
         let mut supplement = &supplement[..];
         let mut import = Import::new(&mut supplement, keep)?;
         let mut add = |record: Record<'_>| {
-            import.add(record).ok_or_else(|| damaged("a record does not fit into the history"))
+            import.add(record).ok_or_else(|| damaged("a record is inconsistent with the revision history"))
         };
         scan_keys(&database, length, |position, value| match value {
             [] => Ok(()),
@@ -71,7 +72,7 @@ pub(in crate::backup) fn read_backup(file: &File, length: u64, keep: Keep) -> Re
     })
 }
 
-/// Reads a snapshot of `length` bytes. Also returns warnings about what the store could not take over.
+/// Reads a snapshot of `length` bytes. Also returns warnings about data that could not be imported.
 pub(in crate::backup) fn read(
     file: &File,
     length: u64,
@@ -91,7 +92,7 @@ pub(in crate::backup) fn read(
     while_hashing(file, length, || convert(&database, length, keep))
 }
 
-/// What a takeover needs from a database besides the store.
+/// Database metadata needed to take over an etcd data directory.
 #[derive(Default)]
 pub(super) struct Head {
     /// The last applied entry.
@@ -128,7 +129,7 @@ pub(super) fn read_head(file: &File, length: u64) -> Result<Head, ReadError> {
     Ok(head)
 }
 
-/// Checks the hash on a second thread. A wrong hash has priority over the result of `read`.
+/// Runs `read` while a second thread verifies the hash. A hash mismatch overrides the result of `read`.
 fn while_hashing<T>(
     file: &File,
     length: u64,
@@ -189,13 +190,13 @@ fn convert(database: &Database<'_>, length: u64, keep: Keep) -> Result<(Loaded, 
         Ok(())
     })?;
     let access = access::read(database, &mut warnings)?;
-    // A new user gets the index of a log entry as its id, so the log starts after the ids of these users.
+    // New users take their ID from the log index, so start the log above the IDs of the imported users.
     let applied = LogIndex(index.max(access.user_count() as u64 + 1));
     builder.access(access);
     Ok((builder.finish(applied), warnings))
 }
 
-/// Scans the bucket `key` of a file with `length` bytes, for as long as the process has memory.
+/// Scans the `key` bucket of a file of `length` bytes. Fails if memory runs low.
 fn scan_keys(
     database: &Database<'_>,
     length: u64,
@@ -208,7 +209,6 @@ fn scan_keys(
     })
 }
 
-/// Decodes a record of the bucket `key`, and passes it to `add`.
 fn decode(position: &[u8], value: &[u8], add: AddRecord<'_>) -> Result<(), ReadError> {
     let revision = counter(position)?;
     let invalid = |problem: &dyn Display| damaged(format!("revision {revision}: {problem}"));

@@ -1,6 +1,6 @@
-//! Reads etcd's v2 store from its newest Raft snapshot, `snap/TERM-INDEX.snap`, and finds the v2 keys of clients.
+//! Reads etcd's v2 store from its newest Raft snapshot, `snap/TERM-INDEX.snap`, to find v2 keys written by clients.
 //!
-//! The store is a tree in JSON. Its directory `/0` has the members, and `/1` has the keys of clients.
+//! The store is a JSON tree, with the members under `/0` and client keys under `/1`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,7 +14,7 @@ use crate::config::time;
 
 const CLIENT_KEYS: &str = "/1";
 
-/// The length of the name that a `POST` creates.
+/// Length of the numeric key name that a `POST` generates.
 const NUMBER_DIGITS: usize = 20;
 
 #[derive(Message)]
@@ -31,14 +31,14 @@ struct RaftSnapshot {
     store: Vec<u8>,
 }
 
-/// The v2 store after a log entry. Before the first snapshot, it is empty.
+/// The v2 store as of log entry `index`. Empty if there is no snapshot yet.
 #[derive(Default)]
 pub(super) struct V2Store {
     pub(super) index: u64,
     pub(super) tree: Value,
 }
 
-/// A request of the v2 API.
+/// A v2 API request.
 #[derive(PartialEq, Eq, Message)]
 pub(super) struct V2Request {
     #[prost(string, tag = "2")]
@@ -74,11 +74,11 @@ struct Wrapper {
 }
 
 impl V2Request {
-    /// Decodes an entry that can change the keys of clients. etcd stores such requests both bare and wrapped.
+    /// Decodes a log entry if it can change v2 client keys. etcd logs v2 requests either bare or inside a `Wrapper`.
     pub(super) fn of_entry(data: &[u8]) -> Option<Self> {
         let request = match Wrapper::decode(data).map(|wrapper| wrapper.request) {
             Ok(None) => return None,
-            // The text POST in a bare request happens to be a valid message too.
+            // Require a method, because the string "POST" in a bare request also happens to decode as a nested message.
             Ok(Some(request)) if !request.method.is_empty() => request,
             _ => Self::decode(data).ok()?,
         };
@@ -108,7 +108,7 @@ impl V2Store {
         Some(Self { index: *index, tree })
     }
 
-    /// Returns the keys that clients would see at `now`, after these entries. Empty directories do not count.
+    /// Replays `requests` and returns the keys that clients would see at `now`, ignoring empty directories.
     pub(super) fn live_keys(&self, requests: &[(u64, V2Request)], now: SystemTime) -> Vec<String> {
         let mut nodes = Nodes::default();
         nodes.load(CLIENT_KEYS, &self.tree["Root"]["Children"]["1"], now);
@@ -157,7 +157,7 @@ impl Nodes {
         }
     }
 
-    /// A condition on the index of an existing key is assumed to hold.
+    /// Applies a v2 request. A `previous_index` condition is assumed to hold if the key exists.
     fn apply(&mut self, index: u64, request: &V2Request) {
         let path = String::from_utf8_lossy(&request.path).into_owned();
         let old = self.by_path.get(&path);
@@ -186,7 +186,8 @@ impl Nodes {
         }
     }
 
-    /// The WAL lacks the number that a `POST` has given its key, so an unknown number stands for the oldest such key.
+    /// Deletes a numbered key. The WAL does not record the number that a `POST` assigned, so an unknown number is assumed
+    /// to mean the oldest posted key in the directory.
     fn dequeue(&mut self, path: String) {
         let is_first_delete = self.dequeued.insert(path.clone());
         if self.by_path.remove(&path).is_none() && is_first_delete {

@@ -4,8 +4,8 @@
 //! SEQUENCE-INDEX.wal   frames, and then zeros
 //! frame                u64, little-endian: 56 bits of length; with the top bit, 3 bits of padding | Record | padding
 //! ```
-//! The checksum of a record is the CRC-32C of the data of all records so far, also of earlier files. An entry replaces
-//! the entry with its index, and all later ones.
+//! Each record's checksum is a running CRC-32C of all record data so far, including earlier files. An entry overwrites
+//! any existing entries at or after its index.
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read};
@@ -24,15 +24,15 @@ const SNAPSHOT: i64 = 5;
 
 const HEAD_BYTES: u64 = 8;
 
-/// A crash leaves whole sectors unwritten.
+/// Granularity of torn writes: a crash leaves whole sectors unwritten.
 const SECTOR_BYTES: u64 = 512;
 
-/// The fields of a request that change nothing that the store takes over: its id and header, requests of the v2 API
-/// (which publish the attributes of members), reads, alarms, checkpoints of leases, logins, and versions.
+/// Protobuf request fields that cannot affect the imported state: the ID and header, v2 API requests (which publish
+/// member attributes), reads, alarms, lease checkpoints, authentication requests, and versions.
 const HARMLESS_FIELDS: [u32; 15] =
     [1, 100, V2, 3, 10, 11, 1012, 1013, 1102, 1106, 1107, 1202, 1300, 1301, 1302];
 
-/// An entry can also be a bare request of the v2 API, which has its method in this field.
+/// The field that holds either a wrapped v2 request or the method of a bare v2 request.
 const V2: u32 = 2;
 
 #[derive(Message)]
@@ -55,7 +55,7 @@ struct Ids {
 
 #[derive(Message)]
 struct Entry {
-    /// 0 for a request. The other kinds change the members.
+    /// 0 for a request. Any other value is a membership change.
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "2")]
@@ -94,7 +94,7 @@ pub(crate) struct Unapplied {
 }
 
 impl Unapplied {
-    /// Whether the entry can change anything that the store takes over.
+    /// Whether the entry can affect the imported state.
     pub(crate) fn is_change(&self) -> bool {
         !self.request.as_deref().is_some_and(is_harmless)
     }
@@ -111,25 +111,24 @@ pub(crate) struct Log {
     pub(super) member_changes: Vec<(u64, MemberChange)>,
     /// The requests that change v2 keys, with the indexes of their entries.
     pub(super) v2_requests: Vec<(u64, V2Request)>,
-    /// The files have each entry from this one on.
+    /// The WAL has no gaps from this index onward.
     pub(super) contiguous_from: u64,
     snapshot: u64,
     /// The last entry that the database has applied.
     pub(crate) applied: u64,
-    /// The term of that entry, unless the files lack it.
+    /// The term of entry `applied`, if the WAL records it.
     pub(crate) applied_term: Option<u64>,
     pub(crate) unapplied: Vec<Unapplied>,
 }
 
 impl Log {
-    /// Reads all files in `dir`, for a database that has applied the entry `applied`. Ignores what follows the entry
-    /// `through`.
+    /// Reads all WAL files in `dir`, given the database's `applied` index. Ignores entries after index `through`.
     pub(super) fn read(dir: &Path, applied: u64, through: u64) -> io::Result<Self> {
         let mut paths = Vec::new();
         for file in dir.read_dir()? {
             paths.push(file?.path());
         }
-        // A directory with such a name is the fence of a takeover.
+        // Skip directories: a takeover creates a `*.wal` directory to fence off etcd.
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal") && !path.is_dir());
         paths.sort();
         let mut log = Self { applied, ..Self::default() };
@@ -203,20 +202,20 @@ impl Log {
         Ok(())
     }
 
-    /// Whether `etcdutl snapshot restore` has written the log, and no leader has added to it.
+    /// Whether the log was created by `etcdutl snapshot restore` and no leader has appended to it since.
     pub(crate) fn is_restored(&self) -> bool {
-        // No member leads in term 1, so its entries only add the founders.
+        // Term 1 never has a leader, so its entries only add the initial members.
         let founders = self.member_changes.len() as u64;
         self.last_term == 1 && [self.last_index, self.snapshot, self.applied] == [founders; 3]
     }
 
-    /// Why the log does not continue the database.
+    /// Describes the gap between the database and the log, if there is one.
     pub(crate) fn gap(&self) -> Option<String> {
         let applied = self.applied;
         let has_gap = (applied + 1..).zip(&self.unapplied).any(|(expected, entry)| entry.index != expected);
         if self.snapshot > applied || has_gap {
             return Some(format!(
-                "its database ends at entry {applied}, but its log continues a later state"
+                "its database ends at entry {applied}, but its log continues from a later state"
             ));
         }
         if self.last_index.max(self.snapshot) < applied {
@@ -228,7 +227,8 @@ impl Log {
         None
     }
 
-    /// Why the database can lack acknowledged changes. All entries count, because the stored commit index can lag.
+    /// Explains why the database may be missing acknowledged writes. Checks all entries, because the stored commit index
+    /// can lag.
     pub(crate) fn doubt(&self) -> Option<String> {
         let applied = self.applied;
         match self.unapplied.iter().filter(|entry| entry.is_change()).count() {
@@ -241,7 +241,6 @@ impl Log {
     }
 }
 
-/// Whether a request has only [`HARMLESS_FIELDS`].
 fn is_harmless(mut request: &[u8]) -> bool {
     while !request.is_empty() {
         let Ok((field, wire_type)) = decode_key(&mut request) else { return false };
@@ -267,7 +266,7 @@ struct Frames<R> {
 }
 
 impl<R: Read> Frames<R> {
-    /// `checksum` is that of the previous record.
+    /// Reads the next record, verifying and updating the running `checksum`.
     fn next(&mut self, checksum: &mut Option<u32>) -> io::Result<Option<Record>> {
         let left = self.length - self.position;
         if left == 0 {
@@ -308,7 +307,7 @@ impl<R: Read> Frames<R> {
     }
 }
 
-/// `position` is that of the bytes in their file.
+/// Whether any disk sector in `bytes`, which start at file offset `position`, is all zeros.
 fn has_empty_sector(bytes: &[u8], position: u64) -> bool {
     let (first, rest) = bytes.split_at(bytes.len().min((SECTOR_BYTES - position % SECTOR_BYTES) as usize));
     let mut sectors = [first].into_iter().chain(rest.chunks(SECTOR_BYTES as usize));

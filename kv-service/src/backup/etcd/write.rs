@@ -17,7 +17,7 @@ use crate::store::export::{Export, Record};
 /// The chunk size of the supplement, the bucket that holds kvd's own state.
 const SUPPLEMENT_PART_BYTES: usize = 64 << 10;
 
-/// Returns the contents of a backup in etcd's format. `root` replaces the password with which `root` logs in to etcd.
+/// Returns the contents of a backup in etcd's format. If set, `root` overrides the root user's password in etcd.
 pub(crate) fn contents(store: &Store, root: Option<PasswordHash>) -> io::Result<Contents> {
     let buckets = Buckets { export: Export::of(store), root };
     let layout = Layout::of(&|writer| buckets.fill(writer))?;
@@ -49,8 +49,8 @@ impl Buckets {
         self.keys(writer)?;
         self.meta(writer)?;
         for lease in self.export.store().leases() {
-            // Each lease gets its whole TTL. Without checkpoints, etcd never resets a remaining time, and
-            // would grant only that time at each renewal.
+            // Export the full TTL instead of the remaining time. Without lease checkpoints, etcd never resets a stored
+            // remaining time, so every renewal would be limited to it.
             let theirs = Lease { id: lease.id, seconds: lease.ttl_ms.div_ceil(1000), seconds_left: 0 };
             writer.put(&lease.id.to_be_bytes(), &theirs.encode_to_vec())?;
         }
@@ -79,7 +79,7 @@ impl Buckets {
             writer.put(&key[..POSITION_BYTES + usize::from(is_deletion)], &value)
         })?;
         let newest = self.export.store().stats().revision;
-        // `etcdutl` takes the revision from the last record. Its `--bump-revision` adds the same empty record.
+        // `etcdutl` reads the revision from the last record, so append an empty record, as `--bump-revision` does.
         if newest > revision.max(1) {
             writer.put(&position(newest, 0), &[])?;
         }
@@ -106,7 +106,7 @@ impl Buckets {
 
 const POSITION_BYTES: usize = 17;
 
-/// Encodes the place of a change in the history.
+/// Encodes a revision and a sub-revision number as a key for the `key` bucket.
 fn position(revision: u64, number: u64) -> [u8; POSITION_BYTES] {
     let mut bytes = [b'_'; POSITION_BYTES];
     bytes[..8].copy_from_slice(&revision.to_be_bytes());
@@ -114,7 +114,7 @@ fn position(revision: u64, number: u64) -> [u8; POSITION_BYTES] {
     bytes
 }
 
-/// Replaces `out` by a `mvccpb.KeyValue`. The generated type would need two allocations for each key.
+/// Encodes `record` into `out` as an `mvccpb.KeyValue`. Avoids the generated type, which allocates twice per key.
 fn encode(record: Record<'_>, out: &mut Vec<u8>) {
     out.clear();
     match record {
@@ -146,7 +146,7 @@ fn bytes_field(field: u8, bytes: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Adds each write to a bucket, as a record with the next number.
+/// A writer that stores each chunk in a bucket as a sequentially numbered record.
 struct Parts<'a, 'w> {
     writer: &'a mut Writer<'w>,
     count: u64,

@@ -22,7 +22,7 @@ pub(super) fn dir(given: &FlagValues) -> String {
         .map_or_else(|| format!("{}.etcd", name(given)), str::to_owned)
 }
 
-/// Returns the URLs of a flag, each once. With a default, the list is never empty.
+/// Returns a flag's URLs without duplicates. Never empty if `default` is set.
 pub(super) fn urls(given: &FlagValues, flag: &str, default: Option<&str>) -> Result<Vec<Url>, String> {
     let (mut texts, mut urls) = (given.list(flag), Vec::new());
     if texts.is_empty() {
@@ -45,7 +45,7 @@ fn parse(given: &FlagValues, flag: &str, text: &str) -> Result<Url, String> {
     text.parse().map_err(|error| format!("{}: {error}", given.origin(flag)))
 }
 
-/// etcd lets a node advertise `0.0.0.0`, and many containers do.
+/// Replaces a wildcard host with loopback. etcd lets a node advertise `0.0.0.0`, and many containers do.
 pub(super) fn reachable(url: Url) -> Url {
     Url::new(url.address().reachable(), url.is_encrypted())
 }
@@ -54,12 +54,13 @@ pub(super) fn reachable(url: Url) -> Url {
 pub(super) struct Members {
     /// The peer URLs of this node, at least one. Other nodes connect to the first.
     pub(super) own: Vec<Url>,
-    /// The names and the first URLs of the other members.
+    /// The name and first URL of every other member.
     pub(super) others: Vec<(String, Url)>,
 }
 
 impl Members {
-    /// A node whose directory `is_initialised` accepts an outdated list, because etcd then does not read it.
+    /// Parses `--initial-cluster`. If `is_initialised`, tolerates an outdated list, because etcd ignores the flag on
+    /// restart.
     pub(super) fn read(given: &FlagValues, is_initialised: bool) -> Result<Self, String> {
         let mut own: Vec<_> = urls(given, OWN_URLS, Some(DEFAULT_PEER))?.into_iter().map(reachable).collect();
         let (mut listed, mut others) = (Vec::new(), Vec::<(String, Url)>::new());
@@ -74,7 +75,7 @@ impl Members {
             if member == name(given) {
                 listed.push(url);
             } else if member.is_empty() || others.iter().all(|(other, _)| *other != member) {
-                // All members that have not started have the empty name.
+                // Do not deduplicate empty names: every unstarted member has one.
                 others.push((member, url));
             }
         }
@@ -82,7 +83,7 @@ impl Members {
             some.iter().all(|url| all.contains(url) || all.iter().any(|other| resolve_equally(url, other)))
         };
         if covers(&listed, &own) && covers(&own, &listed) {
-            // All nodes must use the same spelling and the same order.
+            // Use the URLs as listed, so that all nodes agree on their spelling and order.
             own = listed;
         } else if !is_initialised {
             let entries: Vec<_> = own.iter().map(|url| format!("{}={url}", name(given))).collect();

@@ -7,8 +7,8 @@ use raft_core::fs::StdFs;
 use crate::node::data_dir::{DataDirectory, LOG, SNAPSHOTS};
 use crate::node::layout::{self, Contents};
 
-/// Fails for a directory in which a node would start with an empty store beside other data. A node that already keeps its
-/// files beside those of etcd continues to start.
+/// Fails if `dir` holds other data that the node would ignore, starting with an empty store. A directory that already
+/// contains a kvd log alongside etcd's files is accepted.
 pub(in crate::config) fn refuse_other_data(dir: &Path) -> Result<(), String> {
     match Contents::of(dir).objection(dir) {
         Some(objection) if !dir.join(LOG).exists() => Err(objection),
@@ -16,7 +16,7 @@ pub(in crate::config) fn refuse_other_data(dir: &Path) -> Result<(), String> {
     }
 }
 
-/// Whether the directory has joined a cluster or was restored, so that it knows the members.
+/// Whether the directory already records the cluster membership, from a join or a restore.
 pub(super) fn is_initialised(dir: &Path) -> bool {
     let data = layout::data(dir);
     layout::needs_takeover(dir)

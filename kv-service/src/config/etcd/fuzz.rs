@@ -9,7 +9,7 @@ use super::{FlagValues, Translation, table, yaml};
 use crate::fuzz::Target;
 
 impl Target {
-    /// The config file of etcd.
+    /// etcd's config file.
     pub const YAML: Self = Self { check, seeds };
 }
 
@@ -23,7 +23,7 @@ fn check(input: &[u8]) -> bool {
     let words: Vec<_> = set().map(|flag| word(flag.name)).collect();
     let flags = FlagValues::from_arguments(&words).expect("a value of the file is valid on the command line");
     set().for_each(|flag| assert_eq!(flags.text(flag.name), given.text(flag.name)));
-    // The translation reads the data directory, so the input must not choose it.
+    // Override the data directory, so that fuzz input cannot make the translation read arbitrary paths.
     let dir = table::find("data-dir").expect("etcd has this flag");
     given.set(dir, "/dev/null", String::new()).expect("each text is valid");
     if !may_resolve_names(&given) {
@@ -32,7 +32,7 @@ fn check(input: &[u8]) -> bool {
     true
 }
 
-/// The translation compares the node's URLs with its entries in the list of members by their IP addresses.
+/// Whether the translation might do DNS lookups to match the node's URLs against `--initial-cluster`.
 fn may_resolve_names(given: &FlagValues) -> bool {
     let listed = cluster::entries(given).unwrap_or_default();
     let own = cluster::urls(given, OWN_URLS, Some(DEFAULT_PEER)).unwrap_or_default();

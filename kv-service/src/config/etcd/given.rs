@@ -10,7 +10,7 @@ use super::syntax::Kind;
 use super::table::{self, Flag};
 use crate::config::Settings;
 
-/// The prefix with which messages describe a default value.
+/// Prefix of the origin text for a flag left at its default.
 pub(super) const DEFAULT_ORIGIN: &str = "etcd's default of";
 
 /// The flags that the operator has set.
@@ -28,15 +28,15 @@ pub(super) struct FlagValues {
 #[derive(Debug)]
 struct Value {
     text: String,
-    /// The flag, the variable or the key of a file.
+    /// Where the value was set: a flag, an environment variable or a config file key.
     origin: String,
 }
 
 impl FlagValues {
-    /// Reads a command line without the name of the program. The last of repeated flags counts.
+    /// Parses a command line without the program name. If a flag is repeated, the last value wins.
     ///
-    /// Invariant (advice works): each flag of `kvd run` is valid here, so no message can advise a refused one. If etcd has
-    /// a flag with the same name, that one applies.
+    /// Invariant (advice works): every `kvd run` flag is accepted here, so any flag that a message suggests can be used.
+    /// If etcd has a flag with the same name, etcd's meaning applies.
     pub(super) fn from_arguments(words: &[OsString]) -> Result<Self, String> {
         let (mut given, mut words) = (Self::default(), words.iter());
         while let Some(word) = words.next() {
@@ -75,12 +75,12 @@ impl FlagValues {
         Ok(given)
     }
 
-    /// Adds the variables `ETCD_…`. As in etcd, a flag and its variable exclude each other.
+    /// Adds the `ETCD_…` environment variables. As in etcd, setting both a flag and its variable is an error.
     pub(super) fn add_variables(&mut self, variables: &[(OsString, OsString)]) -> Result<(), String> {
         let mut unknown = Vec::new();
         for (name, value) in variables.iter().filter(|(_, value)| !value.is_empty()) {
             let Some(name) = name.to_str().filter(|name| name.starts_with("ETCD_")) else { continue };
-            // Images use ETCD_VERSION for their own purposes.
+            // Skip `version`, because container images use ETCD_VERSION for their own purposes.
             let mut flags = table::flags().filter(|flag| !matches!(flag.name, "version" | "help"));
             let Some(flag) = flags.find(|flag| flag.variable() == name) else {
                 unknown.push(name);
@@ -96,7 +96,7 @@ impl FlagValues {
             }
         }
         if !unknown.is_empty() {
-            // The values stay out of the log, because start scripts keep passwords in such variables.
+            // Log only the names, because startup scripts keep passwords in `ETCD_…` variables.
             self.notes.push(format!(
                 "ignoring environment variables that are not etcd settings: {}",
                 unknown.join(", ")
@@ -126,7 +126,7 @@ impl FlagValues {
         self.own.get(name).map(String::as_str)
     }
 
-    /// Whether a flag is set, even to the empty text.
+    /// Whether a flag is set, even to an empty string.
     pub(super) fn contains(&self, name: &str) -> bool {
         self.values.contains_key(name)
     }
@@ -150,7 +150,6 @@ impl FlagValues {
             .map_or_else(|| format!("{DEFAULT_ORIGIN} --{name}"), |value| value.origin.clone())
     }
 
-    /// Builds the error for a wrong value.
     pub(super) fn invalid(&self, name: &str, expected: impl Display) -> String {
         match self.text(name) {
             Some(text) => format!("{} is {text:?} (expected {expected})", self.origin(name)),
@@ -159,7 +158,7 @@ impl FlagValues {
     }
 }
 
-/// Whether a setting of `kvd run` takes no value, or `None` if there is no such setting.
+/// Whether the `kvd run` flag `name` is a boolean switch. Returns `None` if it does not exist.
 pub(super) fn is_own_switch(name: &str) -> Option<bool> {
     let definitions = Settings::definitions();
     let setting = definitions.get_arguments().find(|setting| setting.get_long() == Some(name))?;

@@ -28,14 +28,14 @@ use super::{RollbackConfig, Settings};
 use given::FlagValues;
 pub(super) use translation::Translation;
 
-/// The version of etcd that `--version` reports. It equals the version in the API.
+/// The etcd version that `--version` prints. Matches the version that the API reports.
 const VERSION: &str = "3.6.0";
 
 /// Settings whose `KV_…` variables cause no warning, because the container image sets them. The `tls-` variables are
 /// exempt too, because `kvctl` reads them.
 const SHARED_VARIABLES: [&str; 4] = ["alone-without-join", "client", "dir", "peer"];
 
-/// If a command line has etcd's flags, returns the subcommand that it stands for, and these flags.
+/// Detects an etcd-style command line, and returns the equivalent kvd subcommand and the etcd flags.
 pub(super) fn recognise(words: &[OsString]) -> Option<(&'static str, &[OsString])> {
     match words {
         [program, flags @ ..] if Path::new(program).ends_with("etcd") => Some(("run", flags)),
@@ -45,7 +45,8 @@ pub(super) fn recognise(words: &[OsString]) -> Option<(&'static str, &[OsString]
     }
 }
 
-/// The entry for `kvd etcd` in the help and the man pages. [`recognise`] takes such a command line before `clap` sees it.
+/// A stub that lists `kvd etcd` in the help and man pages. [`recognise`] intercepts the real command before `clap` sees
+/// it.
 pub(super) fn command() -> clap::Command {
     clap::Command::new("etcd")
         .about("Run a node with etcd's flags, environment variables and config file (see kvd etcd --help)")
@@ -54,7 +55,7 @@ pub(super) fn command() -> clap::Command {
         .display_order(1)
 }
 
-/// Explains a flag of etcd or `etcdctl` that a command of `kvd` does not have.
+/// Returns a hint for an etcd or `etcdctl` flag that was passed to a `kvd` command that does not accept it.
 pub(super) fn hint(option: &str) -> Option<String> {
     let name = option.strip_prefix("--")?;
     let own = match name {
@@ -74,7 +75,7 @@ pub(super) fn hint(option: &str) -> Option<String> {
     Some(format!("{option} is an etcd flag, which kvd etcd reads{own}"))
 }
 
-/// Reads all sources of settings. As in `clap`, the help and the version are errors.
+/// Translates the flags, environment and config file. As in `clap`, `--help` and `--version` are returned as errors.
 pub(super) fn translate(
     flags: &[OsString],
     variables: &[(OsString, OsString)],
@@ -83,7 +84,7 @@ pub(super) fn translate(
         |text: String| clap::Error::raw(ErrorKind::ValueValidation, format!("{}\n", printable(&text)));
     let given = FlagValues::from_arguments(flags).map_err(refuse)?;
     if let Some(request) = ["help", "version"].into_iter().find(|name| given.is_on(name)) {
-        // Scripts read the third word of the first line.
+        // Scripts expect the version to be the third word of the first line.
         let version = format!("Version: {VERSION}\nkvd: {}\nOS/Arch: {OS}/{ARCH}", env!("CARGO_PKG_VERSION"));
         let program = clap::Command::new("etcd").version(version).override_help(table::help());
         program.try_get_matches_from(["etcd", &format!("--{request}")])?;
@@ -103,7 +104,7 @@ pub(super) fn translate(
     Ok(translation)
 }
 
-/// Reads the same sources as [`translate`], but does not require settings with which a node could start.
+/// Reads the same sources as [`translate`], without checking that a node could start with these settings.
 pub(super) fn rollback_settings(
     flags: &[OsString],
     variables: &[(OsString, OsString)],
@@ -122,7 +123,7 @@ pub(super) fn rollback_settings(
     })
 }
 
-/// Adds the variables to the flags, or replaces both by the config file.
+/// Merges environment variables into the flags. A config file, if given, replaces both.
 fn complete(mut given: FlagValues, variables: &[(OsString, OsString)]) -> Result<FlagValues, String> {
     let variable = variables.iter().find(|(name, value)| name == "ETCD_CONFIG_FILE" && !value.is_empty());
     let Some(path) = given.text("config-file").map(Path::new).or(variable.map(|(_, path)| Path::new(path)))

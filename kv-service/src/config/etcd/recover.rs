@@ -8,10 +8,10 @@ use crate::config::settings::usual_directory;
 /// The flags of `kvd recover` that can be mixed with etcd flags, and whether they take a value.
 const OWN: [(&str, bool); 3] = [("yes", false), ("others-are-lost", false), ("bump-revision", true)];
 
-/// The flags of `kvd recover` that etcd's table has too.
+/// Flag names used by both `kvd recover` and etcd.
 const SHARED: [&str; 3] = ["config", "help", "version"];
 
-/// If the command line is for a node of `kvd etcd`, returns its own flags and those of etcd.
+/// If this command recovers a `kvd etcd` node, splits its arguments into `kvd recover` flags and etcd flags.
 pub(in crate::config) fn split(
     words: &[OsString],
     variables: &[(OsString, OsString)],
@@ -40,7 +40,7 @@ pub(in crate::config) fn split(
     let is_set = |wanted: &[&str]| {
         variables.iter().any(|(name, value)| wanted.iter().any(|it| name == it) && !value.is_empty())
     };
-    // The variables of etcd count only if nothing else selects a directory.
+    // Use etcd's environment variables only if nothing else selects a data directory.
     let has_variables = others.is_empty()
         && is_set(&["ETCD_DATA_DIR", "ETCD_NAME", "ETCD_CONFIG_FILE"])
         && !is_set(&["KV_DIR", "KV_CONFIG"])
@@ -48,7 +48,7 @@ pub(in crate::config) fn split(
     if !(is_named || has_variables || names().any(|name| table::find(name).is_some())) {
         return None;
     }
-    // Without a URL, only a certificate shows that the other members use TLS.
+    // If a peer certificate is given without a peer URL, assume that the other members use TLS.
     let has = |flag: &str| {
         names().any(|name| name == flag) || table::find(flag).is_some_and(|flag| is_set(&[&flag.variable()]))
     };

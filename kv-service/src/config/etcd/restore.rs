@@ -70,23 +70,23 @@ pub struct RestoreArgs {
     /// The restore point of a continuous backup.
     #[command(flatten)]
     pub moment: MomentArgs,
-    /// The names and the peer addresses of the new cluster. Empty without the flags of `etcdutl`.
+    /// The name and peer address of each member of the new cluster. Empty unless `etcdutl` flags are used.
     #[arg(skip)]
     pub members: Vec<(String, String)>,
-    /// Whether the data belongs below the `member` directory, as in a new directory of `kvd etcd`.
+    /// Whether to put the data in a `member` subdirectory, as `kvd etcd` does for a new node.
     #[arg(skip)]
     pub nests: bool,
 }
 
 impl RestoreArgs {
-    /// Applies the flags of `etcdutl` to the settings. `is_set` tells whether the operator has set one of ours.
+    /// Applies the `etcdutl` flags to `settings`. `is_set` reports whether a kvd setting was set explicitly.
     pub(in crate::config) fn apply(
         &mut self,
         settings: &mut Settings,
         is_set: impl Fn(&str) -> bool,
     ) -> Result<(), String> {
         if self.mark_compacted != (self.bump_revision > 0) {
-            return Err("--bump-revision and --mark-compacted belong together: set both or neither".into());
+            return Err("--bump-revision and --mark-compacted go together: set both or neither".into());
         }
         let has_urls = self.initial_cluster.is_some() || self.initial_advertise_peer_urls.is_some();
         if !has_urls && self.data_dir.is_none() && !is_set("initial_cluster_token") {
@@ -94,7 +94,7 @@ impl RestoreArgs {
         }
         let scheme =
             if self.initial_cluster.iter().any(|list| list.contains("=https:")) { "https" } else { "http" };
-        // The variables of an image make the node listen on wildcards, and a restore opens no port.
+        // Ignore a wildcard listen address, which container images set through the environment. A restore opens no ports.
         let listening = Some(&settings.peer).filter(|peer| is_set("peer") && !peer.is_unspecified());
         let peer = settings.advertise_peer.as_ref().or(listening);
         let own = self.initial_advertise_peer_urls.clone().or(peer.map(|peer| format!("{scheme}://{peer}")));

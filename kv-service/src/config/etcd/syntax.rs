@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-/// The type of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// A boolean. On the command line, it takes a value only after `=`.
     Switch,
-    /// Like a switch, but with any value.
+    /// Parsed like `Switch`, but accepts any value.
     Obsolete,
     Number,
     /// A number that can be negative.
@@ -64,7 +63,7 @@ fn integer(text: &str) -> Option<i128> {
     Some(if is_negative { -number } else { number })
 }
 
-/// Parses a time such as `1h30m` or `1.5s`. A negative time becomes 0: both switch a feature of etcd off.
+/// Parses a duration such as `1h30m` or `1.5s`. Negative durations become 0, since etcd treats both as "disabled".
 pub(super) fn duration(text: &str) -> Option<Duration> {
     let (is_negative, mut rest) = sign(text);
     if rest == "0" {
@@ -86,7 +85,7 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
         };
         total =
             total.checked_add(Duration::try_from_secs_f64(number.parse::<f64>().ok()? * seconds).ok()?)?;
-        // Go counts nanoseconds in 63 bits.
+        // A Go duration must fit in an `i64` of nanoseconds.
         i64::try_from(total.as_nanos()).ok()?;
         if tail.is_empty() {
             return Some(if is_negative { Duration::ZERO } else { total });

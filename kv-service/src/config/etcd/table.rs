@@ -8,24 +8,24 @@ use super::syntax::Kind::{self, Choice, Number, Obsolete, Signed, Switch, Text, 
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Treatment {
-    /// The named setting of `kvd run` takes the value unchanged.
+    /// The value is passed unchanged to the named `kvd run` setting.
     Same(&'static str),
-    /// The translation has code for the flag, with the described effect.
+    /// Handled by dedicated code in `translation`. The string describes the effect.
     Converted(&'static str),
     /// The node achieves the flag's purpose anyway, so there is nothing to warn about.
     Unneeded(&'static str),
-    /// The node logs the reason, and starts.
+    /// The flag has no effect, and the node logs this reason at startup.
     Ignored(&'static str),
-    /// Like `Ignored`, for a missing feature. The value `false` causes no line in the log.
+    /// Like `Ignored`, for a flag that enables an unsupported feature. Nothing is logged if the value is `false`.
     IgnoredIfOn(&'static str),
     /// The node does not start, unless the value is `false` or `off`.
     Refused(&'static str),
-    /// The node does not start with an empty data directory. Later, the flag has no effect in etcd either.
+    /// Refused if the data directory is empty. Ignored on later starts, as in etcd.
     RefusedAtFirst(&'static str),
 }
 
 impl Treatment {
-    /// Returns the verdict, and the effect or the reason.
+    /// Returns a status label and an explanation, for the help text.
     fn describe(self) -> (&'static str, String) {
         match self {
             Same(setting) => ("honoured", format!("sets `--{setting}`")),

@@ -21,7 +21,7 @@ const DEFAULT_TOKEN_TTL: Duration = Duration::from_mins(5);
 const DEFAULT_PROGRESS: Duration = Duration::from_mins(10);
 const MAX_ELECTION_MILLIS: i128 = 50_000;
 
-/// None of these restricts access. An unknown gate could, so it is refused.
+/// Feature gates that are safe to ignore. Unknown gates are rejected, because they might restrict access.
 const FEATURE_GATES: [&str; 11] = [
     "AllAlpha",
     "AllBeta",
@@ -44,12 +44,12 @@ const REPLACES: [(&str, &str); 4] = [
     ("advertise-peer", "peer-urls"),
 ];
 
-/// The settings of `kvd run` that result from those of etcd.
+/// `kvd run` settings translated from an etcd configuration.
 #[derive(Debug, Default)]
 pub(in crate::config) struct Translation {
     /// The command-line argument and its origin, keyed by kvd setting name.
     settings: BTreeMap<String, (String, String)>,
-    /// One line for each setting that has no effect, or another effect than in etcd.
+    /// A warning for each setting that is ignored or behaves differently than in etcd.
     pub(in crate::config) notes: Vec<String>,
 }
 
@@ -116,12 +116,12 @@ impl Translation {
         self.settings.get(setting).map(|(_, origin)| origin.as_str())
     }
 
-    /// Whether the setting has its value from a default of etcd.
+    /// Whether the setting's value comes from an etcd default.
     pub(in crate::config) fn is_default(&self, setting: &str) -> bool {
         self.origin(setting).is_some_and(|origin| origin.starts_with(super::given::DEFAULT_ORIGIN))
     }
 
-    /// Lets the variable of a setting apply, unless its own flag is set.
+    /// Drops a translated value so that the `KV_…` variable applies. Keeps a value set by the kvd flag itself.
     pub(super) fn unset(&mut self, setting: &str) {
         if self.origin(setting) != Some(&format!("flag --{setting}")) {
             self.settings.remove(setting);
@@ -172,7 +172,7 @@ impl Translation {
         Ok(())
     }
 
-    /// Lowers the limits that are merely larger than the store supports.
+    /// Clamps request limits to the maximum that kvd supports, with a warning.
     fn cap_limits(&mut self, given: &FlagValues) {
         let limits = [
             ("max-request-bytes", RequestLimits::MAX_REQUEST_BYTES),
@@ -198,7 +198,7 @@ impl Translation {
         let http = urls(given, "listen-client-http-urls", None)?;
         if given.text("enable-grpc-gateway") == Some("false") {
             self.enable("no-json-gateway", given.origin("enable-grpc-gateway"));
-            // Without the gateway, these URLs give no access to the store.
+            // With the gateway disabled, these URLs must not expose the store, so treat them as metrics listeners.
             metrics.extend(http);
         } else {
             listen.extend(http);
@@ -209,7 +209,7 @@ impl Translation {
         self.set_list("listen-metrics", &metrics, given.origin("listen-metrics-urls"));
         let mut own: Vec<_> =
             urls(given, ADVERTISE, Some(DEFAULT_CLIENT))?.into_iter().map(reachable).collect();
-        // `kvctl` connects to the first URL, also from other machines.
+        // Put remotely reachable URLs first, because `kvctl` uses the first URL even from another machine.
         own.sort_by_key(|url| (url.address().socket_path().is_some(), url.address().is_loopback()));
         self.set("advertise-client", own[0].address(), given.origin(ADVERTISE));
         self.set_list("client-urls", &own, given.origin(ADVERTISE));
@@ -226,7 +226,8 @@ impl Translation {
             self.enable("peer-tls-only", given.origin("peer-client-cert-auth"));
         }
         let Members { mut own, others } = Members::read(given, is_initialised)?;
-        // The first URL has the scheme for members without a known URL. At a restart, it can be unset or outdated.
+        // The first advertised URL sets the scheme for peers whose URL is unknown. On restart that flag may be unset or
+        // outdated, so infer TLS from the listen URLs.
         let deciding = if given.text(OWN_URLS).is_some() { &listen[..] } else { &listen[..1] };
         if is_initialised && deciding.iter().all(Url::is_encrypted) {
             own[0] = Url::new(own[0].address().clone(), true);
@@ -238,7 +239,8 @@ impl Translation {
             others.iter().map(|(_, url)| url.address().as_str()).chain([address]).collect();
         join.sort();
         self.set_list("join", &join, given.origin(MEMBERS));
-        // A restart does not fail because an outdated list has a scheme that the node cannot use.
+        // On restart, set `join-urls` only if the node can use both schemes, so that an outdated list cannot block
+        // startup.
         let has_certificate = given.text("peer-cert-file").is_some() || given.is_on("peer-auto-tls");
         if !is_initialised || (has_certificate && !is_tls_only) {
             let urls =
@@ -277,7 +279,7 @@ impl Translation {
         Ok(())
     }
 
-    /// Both programs wait for at least one election timeout, so the value needs only its unit.
+    /// Translates the timing flags. The election timeout is a minimum wait in both etcd and kvd, so it needs no scaling.
     fn times(&mut self, given: &FlagValues) -> Result<(), String> {
         let heartbeat = given.number("heartbeat-interval").unwrap_or(100);
         let election = given.number("election-timeout").unwrap_or(1000);
@@ -321,7 +323,7 @@ impl Translation {
         let time = duration(text).filter(|_| !text.starts_with('-'));
         let invalid = || given.invalid(RETENTION, "a whole number, or a time such as 30m");
         if given.text("auto-compaction-mode") == Some("revision") {
-            // etcd takes the nanoseconds of a time as the number of revisions.
+            // Given a duration in revision mode, etcd uses its length in nanoseconds as the revision count.
             let count = count.map(u128::from).or(time.map(|time| time.as_nanos())).ok_or_else(invalid)?;
             if count > 0 {
                 self.set("history-revisions", count, given.origin(RETENTION));
@@ -368,7 +370,7 @@ impl Translation {
     fn passwords(&mut self, given: &FlagValues) {
         const COST: &str = "bcrypt-cost";
         let wanted = given.number(COST).unwrap_or(bcrypt::USUAL_COST.into());
-        // etcd replaces a cost that bcrypt does not define by its default.
+        // Like etcd, fall back to the default if the cost is outside bcrypt's range.
         let cost = match wanted {
             4..=31 => bcrypt::nearest_cost(wanted as u32),
             _ => bcrypt::USUAL_COST,

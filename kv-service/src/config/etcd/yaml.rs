@@ -29,14 +29,14 @@ pub(super) fn parse(file: &str, text: &str) -> Result<FlagValues, String> {
     let document = tree::parse(text).map_err(|error| format!("{file}: {error}"))?;
     let mut given = FlagValues::default();
     given.is_file = true;
-    // The sections come last. etcd reads TLS settings only there, so no key of the top level may undo them.
+    // Apply sections last. etcd reads TLS settings only from sections, so top-level keys must not override them.
     for (section, keys) in add(&mut given, file, "", &document)? {
         add(&mut given, file, &section, keys)?;
     }
     Ok(given)
 }
 
-/// Adds the keys of a section, and returns the sections in it. The top level has the empty name.
+/// Adds a section's keys to `given` and returns its subsections. `section` is empty for the top level.
 fn add<'a>(
     given: &mut FlagValues,
     file: &str,
@@ -54,14 +54,14 @@ fn add<'a>(
     };
     let named = keys.iter().map(|(key, value)| (text(key, Kind::Text).unwrap_or_default(), value));
     let (merges, own): (Vec<_>, Vec<_>) = named.partition(|(key, _)| key == "<<");
-    // Merged keys have the lowest priority, and an earlier item of a merge has priority over a later one.
+    // Explicit keys override YAML merge keys (`<<`), and earlier items in a merge list override later ones.
     for (_, merged) in merges {
         let items = if let Value::List(items) = merged { &items[..] } else { std::slice::from_ref(merged) };
         for keys in items.iter().rev() {
             sections.extend(add(given, file, section, keys)?);
         }
     }
-    // As in etcd, the last of repeated keys counts, also for a section.
+    // As in etcd, the last duplicate key wins, even if its value is a section.
     let own: BTreeMap<_, _> = own.into_iter().collect();
     for (key, value) in own.into_iter().filter(|(_, value)| !matches!(value, Value::Null)) {
         let key = key.to_ascii_lowercase();
@@ -87,7 +87,7 @@ fn flag(section: &str, key: &str) -> Option<Flag> {
         (PEERS, _) => format!("peer-{}", key.trim_start_matches("peer-")),
         ("socket-options", _) => format!("socket-{key}"),
         ("discovery-config", _) => format!("discovery-{key}"),
-        // At the top level, this key would remove a check that etcd keeps.
+        // etcd ignores this key at the top level, so honouring it would disable a check that etcd performs.
         ("", "peer-skip-client-san-verification") => return None,
         _ => key.replace("catch-up", "catchup"),
     })
@@ -107,7 +107,7 @@ fn text(value: &Value, kind: Kind) -> Option<String> {
 fn scalar(text: &str, is_plain: bool, kind: Kind) -> String {
     let number = text.parse::<f64>().ok().filter(|_| is_plain);
     match (kind, number) {
-        // etcd reads YAML 1.1, which has more words for booleans.
+        // etcd uses YAML 1.1, which also accepts these spellings of booleans.
         (Kind::Switch, _) => match &*text.to_ascii_lowercase() {
             "y" | "yes" | "on" => true.to_string(),
             "n" | "no" | "off" => false.to_string(),

@@ -11,16 +11,15 @@ use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The most bytes that wait for the output.
 const CAPACITY_BYTES: usize = 1 << 20;
 
-/// An output counts as stuck when one line takes this long.
+/// An output is considered stuck if writing one line takes this long.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
 
-/// The longest wait for an output that is slow, but not stuck.
+/// Maximum time to spend flushing to an output that is slow but not stuck.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause before the next attempt, if the parent process has made the output non-blocking and it is full.
+/// Retry delay after `WouldBlock`, which can occur if the parent process made the output non-blocking.
 const FULL_PAUSE: Duration = Duration::from_millis(10);
 
 static STATE: Mutex<State> = Mutex::new(State::new());
@@ -35,7 +34,7 @@ type Writer = Box<dyn Write + Send>;
 struct State {
     lines: VecDeque<Vec<u8>>,
     bytes: usize,
-    /// The start of the write in progress.
+    /// When the current write started.
     writing_since: Option<Instant>,
     running_nodes: usize,
     dropped: u64,
@@ -73,12 +72,13 @@ pub(crate) fn has_own_outputs() -> bool {
     OUTPUTS.get().is_some()
 }
 
-/// Adds text that ends with a line break.
+/// Queues a newline-terminated line.
 pub(crate) fn push(line: Vec<u8>) {
     static WRITER: OnceLock<Option<thread::ThreadId>> = OnceLock::new();
     let start = || thread::Builder::new().name("kv-stderr".to_owned()).spawn(write_lines).ok();
     let Some(writer) = *WRITER.get_or_init(|| start().map(|started| started.thread().id())) else {
-        // A process that cannot start a thread cannot start a node either, and its error must appear.
+        // The writer thread could not be spawned, so node startup will fail too. Write directly so that the error is
+        // seen.
         return drop(io::stderr().write_all(&line));
     };
     let mut state = state();
@@ -105,7 +105,7 @@ pub(crate) fn flush() {
     }
 }
 
-/// The number of lines that the process has not written.
+/// The number of lines dropped so far.
 pub(crate) fn dropped_lines() -> u64 {
     state().dropped
 }
@@ -170,12 +170,12 @@ fn next_line() -> Vec<u8> {
 
 struct Output<W> {
     to: W,
-    /// Whether only a part of the last line is written.
+    /// Whether the last line was only partially written.
     is_inside_line: bool,
 }
 
 impl<W: Write> Output<W> {
-    /// Returns whether the whole line is written.
+    /// Returns whether the whole line was written.
     fn write(&mut self, line: &[u8]) -> bool {
         (!self.is_inside_line || self.write_bytes(b"\n")) && self.write_bytes(line)
     }

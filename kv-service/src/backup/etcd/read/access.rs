@@ -42,7 +42,7 @@ pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Resul
         access.load_user(name, password, roles);
         Ok(())
     })?;
-    // etcd counts the revisions of users and roles from 1, and the store counts them from 0.
+    // The auth revision starts at 1 in etcd, but at 0 in kvd.
     access.finish_loading(enabled, revision.saturating_sub(1));
     Ok(access)
 }

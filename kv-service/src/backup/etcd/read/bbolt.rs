@@ -1,7 +1,7 @@
 //! Reads a [bbolt database](crate::backup::etcd::bbolt).
 //!
-//! Invariant (bounded walk): a walk reads and returns at most as many bytes as the file has, whatever the file
-//! contains. It keeps only the pages from the root to one leaf in memory.
+//! Invariant (bounded walk): even in a corrupt file, a tree walk never reads or returns more bytes than the file size. It
+//! keeps only the pages on one root-to-leaf path in memory.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -14,24 +14,24 @@ use crate::backup::format::ReadError;
 const BUCKET_BYTES: usize = 16;
 const META_BYTES: usize = 80;
 
-/// A branch has at least two children, so no real tree is deeper.
+/// Maximum tree depth. Every branch has at least two children, so no valid tree can exceed it.
 const MAX_LEVELS: usize = 64;
 
 /// Receives a key and its value.
 type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), ReadError>;
 
-/// Whether a file starts like a database.
+/// Whether the file starts with a bbolt header.
 pub(in crate::backup) fn is_database(file: &File) -> bool {
     let mut start = [0; HEADER_BYTES + 4];
     file.read_exact_at(&mut start, 0).is_ok() && start[..8] == [0; 8] && start.ends_with(&MAGIC.to_le_bytes())
 }
 
-/// The number of the last commit. bbolt reuses no page of a transaction until a later one has committed.
+/// The ID of the last committed transaction. bbolt does not reuse its pages until a later transaction commits.
 pub(in crate::backup) fn last_commit(file: &File) -> Option<u64> {
     Meta::newest(file).map(|meta| meta.transaction)
 }
 
-/// Decodes the number of `N` bytes at `at`. The caller has checked the length of `bytes`.
+/// Decodes the `N`-byte integer at offset `at`. The caller must check the length of `bytes`.
 fn number<const N: usize>(bytes: &[u8], at: usize) -> u64 {
     let mut wide = [0; 8];
     wide[..N].copy_from_slice(&bytes[at..at + N]);
@@ -47,7 +47,6 @@ struct Meta {
 }
 
 impl Meta {
-    /// Returns `None` if there is no valid meta page at `offset`.
     fn read(file: &File, offset: u64) -> Option<Self> {
         let mut page = [0; META_BYTES];
         file.read_exact_at(&mut page, offset).ok()?;
@@ -94,12 +93,12 @@ impl<'a> Database<'a> {
         Ok(Self { file, meta })
     }
 
-    /// Whether bbolt has never changed a file. Each database of etcd has changed.
+    /// Whether bbolt has never committed to this file. Always false for a database that etcd has used.
     pub(super) fn is_unchanged(file: &File) -> bool {
         Meta::newest(file).is_some_and(|meta| meta.transaction <= UNCHANGED)
     }
 
-    /// Whether a file has this bucket, and bbolt has never changed it. The file can be cut after its list of buckets.
+    /// Like `is_unchanged`, but also requires `bucket` to exist. Tolerates truncation after the bucket list.
     pub(super) fn is_unchanged_with(file: &'a File, length: u64, bucket: &str) -> bool {
         Meta::newest(file).filter(|meta| meta.transaction <= UNCHANGED).is_some_and(|meta| {
             let meta = Meta { pages: meta.pages.min(length / meta.page_bytes), ..meta };
@@ -107,7 +106,7 @@ impl<'a> Database<'a> {
         })
     }
 
-    /// Returns the entry of a bucket in the list of buckets, or no bytes.
+    /// Looks up `bucket` in the bucket list. Returns an empty vector if it does not exist.
     fn find(&self, bucket: &str) -> Result<Vec<u8>, ReadError> {
         let mut found = Vec::new();
         let mut find = |name: &[u8], value: &[u8]| {

@@ -1,6 +1,7 @@
 //! Fuzzes the import of a bbolt database. Each part of the input is a page without its trailing zeros.
 //!
-//! The file gets correct checksums and a correct hash. A store that results must survive a snapshot and a backup.
+//! The harness fills in valid checksums and a valid hash. Any store that loads must round-trip through a snapshot and a
+//! backup.
 
 use std::{env, fs};
 
@@ -17,7 +18,7 @@ use crate::store::fuzz::{block, check_snapshot, empty_store, logs};
 const PAGE_BYTES: usize = 4096;
 
 impl Target {
-    /// The snapshots of etcd, and the backups in their format.
+    /// etcd snapshots, and kvd backups in the same format.
     pub const BBOLT: Self = Self { check, seeds };
 }
 
@@ -52,7 +53,7 @@ fn load(bytes: &[u8]) -> Result<Store, ReadError> {
     })
 }
 
-/// Only the tests can use the crate `tempfile`.
+/// Creates an unlinked file without `tempfile`, which is available only to tests.
 fn unnamed_file() -> io::Result<File> {
     let path = env::temp_dir().join(format!("kvd-fuzz-{:x}", rand::random::<u64>()));
     let file = File::create_new(&path)?;
@@ -79,7 +80,7 @@ fn seeds() -> Vec<Vec<u8>> {
         store.apply(&[block(1, &log)], &mut Vec::new()).expect("the samples are valid");
         let mut file = saved(&store);
         seeds.push(input(&file));
-        // With a later transaction, the file counts as an etcd snapshot.
+        // Raise the transaction ID so that the file is treated as an etcd snapshot.
         file[64] = 2;
         seeds.push(input(&file));
     }

@@ -1,35 +1,35 @@
-//! Builds the tree of a YAML document. The parser is a port of libyaml, like that of etcd, so both accept the same texts.
+//! Parses a YAML document into a tree. Like etcd, it uses a port of libyaml, so both accept the same input.
 //!
-//! Invariant (bounded tree): no text exhausts the stack or the memory.
+//! Invariant (bounded tree): no input can overflow the stack or exhaust memory.
 
 use std::collections::BTreeMap;
 
 use libyaml_safer::{EventData, Parser};
 
-/// A real file has about four levels.
+/// Maximum nesting depth. Real config files use about four levels.
 const MAX_LEVELS: usize = 32;
 
-/// The memory of the values that all aliases together copy.
+/// Limit on the total bytes copied by alias expansion.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
-/// A character for private use, which stands for `!` while the parser runs.
+/// A Unicode private-use character that replaces `!` to hide a tag from the parser.
 const HIDDEN_MARK: &str = "\u{10fffd}";
 
 #[derive(Clone, Debug)]
 pub(super) enum Value {
     Null,
-    /// Only a text without quotes and without a tag can be a number.
+    /// `is_plain` means unquoted and untagged. Only plain scalars can be numbers.
     Scalar {
         text: String,
         is_plain: bool,
     },
     List(Vec<Self>),
-    /// The keys in their order, also the repeated ones.
+    /// Key-value pairs in document order, including duplicates.
     Section(Vec<(Self, Self)>),
 }
 
 impl Value {
-    /// The memory and the levels of the tree.
+    /// Returns the tree's size in bytes and its depth.
     fn size(&self) -> (usize, usize) {
         let children: Vec<_> = match self {
             Self::Null => return (size_of::<Self>(), 0),
@@ -50,7 +50,7 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
     if text.contains("%TAG") {
         return Err("the file has a %TAG directive (expected only keys and values): remove it".to_owned());
     }
-    // The parser needs the end of the last line.
+    // The parser requires a trailing newline.
     let text = without_odd_tags(text) + "\n";
     let mut parser = Parser::new();
     parser.set_input(text.as_bytes());
@@ -58,7 +58,8 @@ pub(super) fn parse(text: &str) -> Result<Value, String> {
     Ok(builder.next(0)?.unwrap_or(Value::Null))
 }
 
-/// The parser panics at a tag with a comma or with an invalid escape. Such a word becomes ordinary text.
+/// Turns tags that contain `,` or `%` into ordinary text, because the parser panics on a comma or invalid escape in a
+/// tag.
 fn without_odd_tags(text: &str) -> String {
     let hide =
         |word: &str| if word.contains([',', '%']) { word.replace('!', HIDDEN_MARK) } else { word.to_owned() };
@@ -74,7 +75,7 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    /// Returns the next value inside `depth` lists and sections, or `None` at the end of the innermost one.
+    /// Parses the next value at nesting level `depth`. Returns `None` at the end of the enclosing list or section.
     fn next(&mut self, depth: usize) -> Result<Option<Value>, String> {
         let event = self.parser.parse().map_err(|error| format!("{error} (expected YAML)"))?;
         self.line = event.start_mark.line + 1;
