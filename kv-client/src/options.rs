@@ -1,4 +1,4 @@
-//! The options of a client.
+//! Client options.
 
 use std::time::Duration;
 
@@ -9,13 +9,12 @@ use crate::protocol::Credentials;
 /// with `..Options::default()`.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The timeout of a call, including all attempts. [`Client::with_deadline`](crate::Client::with_deadline) changes
-    /// this limit for single calls.
+    /// The total timeout for a call, including retries. Use [`Client::with_deadline`](crate::Client::with_deadline) to
+    /// override it for individual calls.
     pub deadline: Duration,
-    /// How long a node may answer nothing before the client sends the request to another node. Any
-    /// response bytes on the connection restart this timeout, and every 32 KiB of unanswered requests
-    /// extend it by its own length, so a slow transfer is not repeated. For a read, the timeout doubles
-    /// after each slow attempt.
+    /// How long to wait for a response before retrying on another node. To avoid repeating a slow transfer, the timer
+    /// restarts whenever response bytes arrive on the connection, and the client allows one extra `attempt_timeout` per
+    /// 32 KiB of outstanding requests. For reads, the timeout doubles after each slow attempt.
     ///
     /// A node that is slow but alive sends keep-alive frames. If a node sends nothing for about half a
     /// second, the client tries another node without waiting for this timeout.
@@ -37,9 +36,8 @@ pub struct Options {
     pub endpoints_only: bool,
     /// The maximum number of writes in flight, from 1 to [`SESSION_WINDOW`]. Further writes wait.
     pub writes_in_flight: u64,
-    /// Whether serializable reads may use the next endpoint if an endpoint is down or hangs.
-    /// Without this option, only the first endpoint answers serializable reads. Reads from that one
-    /// node never go back to an older revision, unless the node restarts.
+    /// Whether serializable reads fail over to the next endpoint when an endpoint is down or hung. Without this option
+    /// they all go to the first endpoint, so the revision they see never decreases unless that node restarts.
     pub serializable_anywhere: bool,
     /// The credentials of the client, if the cluster requires them.
     pub credentials: Option<Credentials>,

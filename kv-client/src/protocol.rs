@@ -57,11 +57,11 @@ pub enum HeadError {
         expected: &'static str,
         /// The length of the head in bytes.
         length: usize,
-        /// The error of the decoder.
+        /// The underlying decoding error.
         source: postcard::Error,
     },
     /// The head continues after the end of the message.
-    #[error("frame head: {found} bytes after the {expected} (expected none)")]
+    #[error("frame head has {found} trailing bytes after the {expected}")]
     TrailingBytes {
         /// The name of the expected type.
         expected: &'static str,

@@ -1,4 +1,4 @@
-//! The types that calls of the client take and return.
+//! Parameter and return types of the client's methods.
 
 use bytes::Bytes;
 
@@ -21,14 +21,13 @@ pub struct Response<T> {
 }
 
 impl<T> Response<T> {
-    /// Converts the answer.
     pub(crate) fn try_map<U, E>(self, view: impl FnOnce(T) -> Result<U, E>) -> Result<Response<U>, E> {
         let Self { value, revision, term, index } = self;
         Ok(Response { value: view(value)?, revision, term, index })
     }
 }
 
-/// The options of reads.
+/// Read options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
     /// The required consistency.
@@ -36,7 +35,7 @@ pub struct ReadOptions {
     /// The lowest revision that the answering node must have applied, or 0 for any. A caller that
     /// sets this field to the revision of an earlier response never reads an older state.
     pub min_revision: u64,
-    /// The client reads the state at this revision. The value 0 means the newest revision.
+    /// The revision to read at, or 0 for the latest.
     pub revision: u64,
 }
 

@@ -1,7 +1,8 @@
 //! Tells a slow server from a hung one.
 //!
-//! A request *stalls* when the server shows no activity for a timeout, or when an optional deadline passes. Its age
-//! alone never fails it, because a retry would only repeat a slow transfer. Each protocol defines its own activity:
+//! A request *stalls* when the server is inactive for the idle timeout, or when an optional deadline passes. Otherwise it
+//! may run indefinitely, because a retry would only repeat a slow transfer. What counts as activity depends on the
+//! protocol:
 //!
 //! | protocol | activity | deadline |
 //! |---|---|---|
@@ -21,7 +22,7 @@ pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 pub struct StallRule {
     /// How long the server may show no activity.
     pub idle_timeout: Duration,
-    /// When the request fails despite activity.
+    /// The time at which the request fails even if the server is still active.
     pub deadline: Option<Instant>,
 }
 

@@ -8,12 +8,12 @@ use std::sync::OnceLock;
 
 const MIB: u64 = 1 << 20;
 
-/// Returns the lowest limit of the cgroups of this process and of the machine.
+/// Returns the effective memory limit: the lowest cgroup limit or the machine's RAM, whichever is smaller.
 pub fn limit() -> Option<u64> {
     limit_in(Cgroup::find().as_ref())
 }
 
-/// Like [`limit`], for a caller that has the result of [`Cgroup::find`].
+/// Like [`limit`], but reuses the result of [`Cgroup::find`].
 pub fn limit_in(cgroup: Option<&Cgroup>) -> Option<u64> {
     limit_below("/".as_ref(), cgroup)
 }
@@ -26,7 +26,7 @@ fn limit_below(root: &Path, cgroup: Option<&Cgroup>) -> Option<u64> {
     }
 }
 
-/// Rounded down, because equal machines report slightly different sizes.
+/// Returns total RAM, rounded down because identical machines report slightly different sizes.
 fn machine_bytes(meminfo: &str) -> Option<u64> {
     let bytes = kibibytes(meminfo, "MemTotal:").filter(|bytes| *bytes >= MIB)?;
     Some(bytes - bytes % (1 << (bytes.ilog2() - 4)))
@@ -55,7 +55,7 @@ pub struct Charges {
 }
 
 impl Cgroup {
-    /// Returns `None` unless a limit is below the memory of the machine.
+    /// Finds the limiting cgroup. Returns `None` if no cgroup limit is lower than the machine's RAM.
     pub fn find() -> Option<Self> {
         Self::below("/".as_ref())
     }
@@ -74,7 +74,7 @@ impl Cgroup {
                 }
                 _ => continue,
             };
-            // A container can see only its own group, as the root of the mount.
+            // Check every ancestor: a container may see only its own cgroup, mounted as the root.
             for group in Path::new(own.trim_start_matches('/')).ancestors() {
                 groups.extend(Self::at(root.join(mount).join(group), free_swap));
             }
@@ -85,12 +85,12 @@ impl Cgroup {
     fn at(dir: PathBuf, free_swap: u64) -> Option<Self> {
         let setting = |name| number(&read(dir.join(name)), "");
         let (limit, swap) = if let Some(own) = setting("memory.limit_in_bytes") {
-            // With cgroup v1, the statistics have the limit of hidden parents.
+            // In cgroup v1, `memory.stat` reports the limit inherited from parents that are not visible here.
             let inherited = number(&read(dir.join("memory.stat")), "hierarchical_memory_limit ");
             let limit = own.min(inherited.unwrap_or(own));
             (limit, setting("memory.memsw.limit_in_bytes").map(|both| both.saturating_sub(limit)))
         } else {
-            // Above `memory.high`, the kernel throttles a process without swap until it no longer responds.
+            // Treat `memory.high` as a limit too: without swap, a process above it is throttled to a standstill.
             let limit = ["memory.max", "memory.high"].into_iter().filter_map(setting).min()?;
             (limit, setting("memory.swap.max"))
         };
@@ -132,9 +132,9 @@ pub fn is_on_tmpfs(path: &Path) -> bool {
     nearest.is_some_and(|file_system| file_system.f_type == 0x0102_1994)
 }
 
-/// The memory of this process that the kernel cannot reclaim. The page cache is not part of it.
+/// This process's unreclaimable memory, which excludes the page cache.
 pub fn resident() -> Option<u64> {
-    // The file stays open, so that a process without free descriptors can still measure.
+    // Keep the file open so that this still works when the process runs out of file descriptors.
     static STATUS: OnceLock<File> = OnceLock::new();
     if STATUS.get().is_none() {
         _ = STATUS.set(File::open("/proc/self/status").ok()?);
@@ -147,8 +147,8 @@ fn read(path: PathBuf) -> String {
     File::open(path).and_then(|file| read_at_once(&file)).unwrap_or_default()
 }
 
-/// Reads a file that the kernel generates as one record for each read at offset 0. Such a file reports no size, so
-/// `read_to_string` would need up to ten system calls.
+/// Reads a kernel-generated file with one read at offset 0, retrying if the buffer is too small. These files report no
+/// size, so `read_to_string` would need up to ten system calls.
 fn read_at_once(file: &File) -> io::Result<String> {
     let mut buffer = vec![0; 4096];
     loop {

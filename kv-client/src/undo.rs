@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::command::KeyMeta;
 use crate::escape::shell_bytes;
 
-/// Returns the dry-run command for undoing one revision. Command arguments cannot contain a NUL byte.
+/// Returns the dry-run command for undoing one revision, or `None` if the key contains a NUL byte, which cannot be passed
+/// on a command line.
 #[must_use]
 pub fn command(key: &[u8], is_prefix: bool, revision: u64) -> Option<String> {
     if key.contains(&0) {
@@ -25,21 +26,21 @@ pub fn command(key: &[u8], is_prefix: bool, revision: u64) -> Option<String> {
     })
 }
 
-/// The revisions that an undo concerns.
+/// The header of an undo plan, which specifies the revisions involved.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Plan {
     /// The revision to restore.
     pub revision: u64,
-    /// A time at which the store had that revision.
+    /// A time at which the store was at `revision`.
     pub time: String,
     /// The last revision of the mistake.
     pub as_of: u64,
-    /// The steps already leave out each key that has changed after the mistake, through this revision.
+    /// The last revision checked for conflicts. Keys changed between the mistake and this revision are already skipped.
     pub checked_through: u64,
     /// The number of steps.
     pub steps: u64,
-    /// What the operator should know.
+    /// Warnings to show to the operator.
     pub warnings: Vec<String>,
     /// A later restore point that also contains the deleted keys named in a warning.
     pub later_revision: Option<u64>,
@@ -49,7 +50,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Whether the plan comes from the continuous backup. The history has no times.
+    /// Whether the plan was built from the continuous backup. Plans built from the store's history have no timestamp.
     #[must_use]
     pub const fn is_from_backup(&self) -> bool {
         !self.time.is_empty()
@@ -62,7 +63,7 @@ impl Plan {
 pub struct Lifetime {
     /// The first known revision.
     pub from: u64,
-    /// The last revision before the deletion began, if it has.
+    /// The last revision before deletion began, or `None` if the namespace is still active.
     pub through: Option<u64>,
 }
 
@@ -86,21 +87,21 @@ impl Lifetime {
 pub enum Action {
     /// The key was deleted, and is created again.
     Restore,
-    /// The key gets its earlier value and lease.
+    /// The key is reset to its earlier value and lease.
     Revert,
-    /// The key did not exist.
+    /// The key is deleted, because it did not exist before the mistake.
     Delete,
-    /// The key stays as it is, because its earlier lease has ended. Without a lease, it would never expire.
+    /// The key is skipped, because its earlier lease has ended and it would never expire if restored without one.
     LeaseEnded,
-    /// The key stays as it is, because a client has changed it after the mistake.
+    /// The key is skipped, because a client changed it after the mistake.
     Changed,
 }
 
 impl Action {
-    /// All actions, in the order of a summary.
+    /// All actions, in the order that summaries list them.
     pub const ALL: [Self; 5] = [Self::Restore, Self::Revert, Self::Delete, Self::LeaseEnded, Self::Changed];
 
-    /// The name in the output.
+    /// The action's display name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -119,7 +120,7 @@ impl Action {
     }
 }
 
-/// The undo of one key.
+/// The undo step for one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Step {
@@ -133,15 +134,15 @@ pub struct Step {
     pub value: Bytes,
     /// The earlier lease.
     pub lease: u64,
-    /// The last change of the key at the end of the mistake, or 0 if it did not exist then.
+    /// The key's modification revision at the end of the mistake, or 0 if it did not exist then.
     pub mod_revision: u64,
-    /// The revision that created the earlier key. Only [`restore`](Self::restore) sets it.
+    /// The key's original creation revision. Only [`restore`](Self::restore) sets it.
     #[serde(default)]
     pub create_revision: u64,
 }
 
 impl Step {
-    /// Returns the step that creates a missing key again.
+    /// Returns a step that recreates a deleted key.
     #[must_use]
     pub fn restore(key: &[u8], value: Bytes, meta: KeyMeta) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! Histograms of the durations that a node has measured since its start.
+//! Latency histograms, accumulated since node startup.
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 /// bound is twice the previous one.
 const FIRST_BOUND_MICROS: u64 = 16;
 
-/// A histogram of durations, whose counts only increase. To get the histogram of a period, use
-/// [`since`](Self::since).
+/// A histogram of durations. Its counts only increase, so use [`since`](Self::since) to get the histogram for a time
+/// interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Durations {
@@ -19,7 +19,7 @@ pub struct Durations {
 }
 
 impl Durations {
-    /// The number of durations.
+    /// The total number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()

@@ -1,4 +1,4 @@
-//! The messages of the handshake, which the client and the node exchange first on a connection.
+//! The handshake messages that open every connection.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::decode_head;
 use crate::command::Secret;
 
-/// The protocol versions that a program supports.
+/// The protocol versions that a client or node supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProtocolRange {
     /// The oldest version (inclusive).
@@ -17,12 +17,12 @@ pub struct ProtocolRange {
 }
 
 impl ProtocolRange {
-    /// The versions that this binary supports. In version 2, the reply to a read can be longer than
-    /// [`FRAME_LIMITS`](crate::FRAME_LIMITS), so that it has space for each value of the store.
+    /// The versions that this binary supports. Version 2 lets a read reply exceed [`FRAME_LIMITS`](crate::FRAME_LIMITS),
+    /// so that any stored value fits.
     pub const OURS: Self = Self { oldest: 1, newest: 2 };
 
-    /// The protocol of binaries with data format 0. They call it version 1, but their hello lacks
-    /// [`ClientHello::forward`].
+    /// The protocol used by binaries with data format 0. They advertise version 1, but their hello has no
+    /// [`ClientHello::forward`] field.
     pub(crate) const FORMAT_0: Self = Self { oldest: 0, newest: 0 };
 
     /// Returns the newest version that both ranges contain, or `None` if they have no common
@@ -43,7 +43,7 @@ impl fmt::Display for ProtocolRange {
     }
 }
 
-/// Identifies the user of a client.
+/// The credentials that a client authenticates with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Credentials {
     /// The name and the password of a user.
@@ -70,8 +70,8 @@ pub struct ClientHello {
 }
 
 impl ClientHello {
-    /// Returns the protocol versions that the sender of the encoded hello `head` supports, even if this binary cannot
-    /// decode the rest. The hello of each version starts with this range.
+    /// Extracts the sender's supported protocol versions from an encoded hello. Every version of the hello starts with
+    /// this range, so this works even if the rest of `head` cannot be decoded.
     #[must_use]
     pub fn versions(head: &[u8]) -> Option<ProtocolRange> {
         match postcard::from_bytes(head).ok()? {
@@ -137,7 +137,7 @@ pub enum HelloRefusal {
         reason: String,
     },
     /// The node has reached its maximum number of connections.
-    #[error("node {name} already serves {most} connections, its maximum: try another node")]
+    #[error("node {name} has reached its limit of {most} connections: try another node")]
     TooManyConnections {
         /// The name of the node.
         name: String,

@@ -105,8 +105,8 @@ pub enum ChangeRefusal {
         /// The version of the cluster.
         needed: u32,
     },
-    /// Too few of the new voters can be reached. The change and all writes would wait until enough
-    /// voters answer. A forced change skips this check.
+    /// Too few voters in the new configuration are reachable, so the change and all writes would block until a quorum
+    /// responds. A forced change skips this check.
     #[error(
         "after the change, {needed} of the {voters} voters must answer, but only {reachable} do (no answer from {}): the \
          change and all writes would wait until enough voters answer",
@@ -124,7 +124,7 @@ pub enum ChangeRefusal {
         silent: Vec<String>,
     },
     /// The cluster would have too many members.
-    #[error("{found} members, including those being removed, are too many (expected at most {limit})")]
+    #[error("too many members: {found}, including those being removed (the limit is {limit})")]
     TooManyMembers {
         /// The number of members after the change.
         found: u64,
@@ -167,7 +167,7 @@ pub enum MoveRefusal {
         to: u64,
     },
     /// The chosen node did not win an election within an election timeout.
-    #[error("node {to:016x} did not take over in time: check that it runs and has caught up, then try again")]
+    #[error("node {to:016x} did not take over in time: check that it is running and has caught up, then try again")]
     NotTaken {
         /// The id of the chosen node.
         to: u64,

@@ -25,7 +25,7 @@ pub struct Reply {
     pub result: Result<Answer, Refusal>,
 }
 
-/// The answer to a request that was served.
+/// The result of a successful request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
     /// The command was applied, now or by an earlier copy of the request. The reply's tail (its raw payload)
@@ -40,8 +40,8 @@ pub enum Answer {
         count: u32,
         /// Whether the range contains more keys after the last record.
         more: bool,
-        /// The number of all keys from the start of the page to the end of the range. The value is
-        /// 0 if the query does not request it.
+        /// The total number of keys from the start of this page to the end of the range, or 0 if the query did not ask
+        /// for it.
         total: u64,
     },
     /// The answer to a watch: changes in ascending order of revision and key. The reply's payload contains
@@ -59,7 +59,7 @@ pub enum Answer {
     },
     /// The lease was renewed.
     LeaseRenewed {
-        /// The TTL in milliseconds, from the moment when the client sent the request.
+        /// The TTL in milliseconds, measured from when the client sent the request.
         ttl_ms: u64,
     },
     /// Leases in ascending order of their ids. The reply's tail (its raw payload) contains a list of
@@ -173,7 +173,7 @@ pub enum Refusal {
     /// Leadership was not transferred.
     #[error("leadership was not moved: {0}")]
     LeaderNotMoved(MoveRefusal),
-    /// Too few voters have free disk space and memory, or the store has reached its quota. The write was not applied.
+    /// The write was rejected because too few voters have free disk space and memory, or the store has reached its quota.
     /// Deletes, reads and elections still work.
     #[error(
         "no room: the disks or the memory are full, or the store has reached its quota (see kvctl doctor); delete keys, which still works"
@@ -182,7 +182,7 @@ pub enum Refusal {
     /// The command needs a higher cluster version (the format version that all members support). Some members
     /// may still run a release that cannot apply the command.
     #[error(
-        "the command needs cluster version {needed}, and the cluster has {found}: upgrade kvd on all members"
+        "the command needs cluster version {needed}, but the cluster is at version {found}: upgrade kvd on all members"
     )]
     NotSupportedYet {
         /// The version that the command needs.
@@ -190,7 +190,7 @@ pub enum Refusal {
         /// The cluster version.
         found: u32,
     },
-    /// The user may not send this request, or the users and roles cannot be changed in this way.
+    /// Permission was denied, or the requested change to users and roles is invalid.
     #[error("{0}")]
     Access(AccessError),
 }
@@ -207,7 +207,7 @@ impl Refusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Reason {
-    /// The timeout of the client has passed.
+    /// The client's deadline has passed.
     #[error("the node could not serve the request in time")]
     DeadlinePassed,
     /// The node has lost its leadership.
@@ -216,9 +216,8 @@ pub enum Reason {
     /// The node is stopping.
     #[error("the node is stopping")]
     Stopping,
-    /// The node belongs to no cluster. The node was not added to a cluster yet, or has lost its
-    /// data directory. The node refuses reads, because its empty store does not contain the data of a
-    /// cluster.
+    /// The node does not belong to a cluster: it has not been added yet, or has lost its data directory. It refuses reads
+    /// instead of serving them from an empty store.
     #[error("the node belongs to no cluster, so it has no state to read: ask a member (see kvctl status)")]
     NoCluster,
     /// The node has not applied any entry since it restarted, so its state may be older than the state that

@@ -9,7 +9,7 @@ use super::{BACKUP_NOTE, NodeStatus, WARNING_NOTE};
 /// The code of a problem with the continuous backup.
 const BACKUP_CODE: &str = "backup";
 
-/// The part of the manual for a problem that has no section of its own.
+/// The fallback runbook for problems without a dedicated section in the manual.
 const GENERAL_RUNBOOK: &str = "troubleshooting.md";
 
 /// The status of a node, and its problems.
@@ -20,7 +20,7 @@ pub struct NodeReport {
     /// The status. Its `note` repeats the problems as text.
     #[serde(flatten)]
     pub status: NodeStatus,
-    /// The most serious problem comes first.
+    /// The node's problems, most serious first.
     pub problems: Vec<NodeProblem>,
 }
 
@@ -28,13 +28,14 @@ pub struct NodeReport {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeProblem {
-    /// A stable name for the kind of problem, such as `disk_stuck`. A node of release 0.1.4 or older may give `unknown`.
+    /// A stable identifier for the kind of problem, such as `disk_stuck`. May be `unknown` if the node runs 0.1.4 or
+    /// older.
     pub code: String,
     /// Whether the node is still healthy.
     pub severity: Severity,
     /// What is wrong, followed by the remedy, in one line.
     pub message: String,
-    /// The section of the manual with the steps, such as `troubleshooting.md#a-disk-is-full`.
+    /// The manual section that explains the fix, such as `troubleshooting.md#a-disk-is-full`.
     pub runbook: String,
 }
 
@@ -54,7 +55,7 @@ pub enum Severity {
 struct Received {
     #[serde(flatten)]
     status: NodeStatus,
-    /// `None` from release 0.1.4 and older ones.
+    /// `None` if the node runs 0.1.4 or older.
     problems: Option<Vec<NodeProblem>>,
 }
 
@@ -67,7 +68,7 @@ impl From<Received> for NodeReport {
     }
 }
 
-/// Reads the status of an older release, whose problems are only in the note.
+/// Converts a status from an older release, which reports problems only as text in `note`.
 impl From<NodeStatus> for NodeReport {
     fn from(status: NodeStatus) -> Self {
         let problems = status.notes().map(NodeProblem::from_note).collect();
@@ -76,7 +77,7 @@ impl From<NodeStatus> for NodeReport {
 }
 
 impl NodeReport {
-    /// Sets the note of the status from the problems.
+    /// Creates a report, and fills in `status.note` from `problems`.
     #[must_use]
     pub fn new(status: NodeStatus, problems: Vec<NodeProblem>) -> Self {
         let lines: Vec<_> = problems.iter().map(NodeProblem::to_string).collect();
@@ -86,7 +87,7 @@ impl NodeReport {
 }
 
 impl NodeProblem {
-    /// Creates a problem. Line breaks in the message, as in a name or a path, are escaped.
+    /// Creates a problem. Escapes line breaks in `message`, which may come from a name or path.
     #[must_use]
     pub fn new(code: &str, severity: Severity, message: &str, runbook: &str) -> Self {
         Self {

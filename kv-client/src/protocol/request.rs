@@ -1,14 +1,14 @@
-//! The requests of a client.
+//! Client requests.
 
 use serde::{Deserialize, Serialize};
 
 use super::{MemberChange, WatchQuery};
 use crate::command::{AccessChange, Query, SessionTag, UserId};
 
-/// A request of a client. All requests in flight on one connection must have different ids.
+/// A client request. Ids must be unique among the requests in flight on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The id of the request, which the reply repeats.
+    /// The request id, echoed in the reply.
     pub id: u64,
     /// The timeout of the request, in milliseconds after its arrival at the node. After this time, the node replies
     /// with an error that states whether the request may still be applied. The value 0 means the default timeout of
@@ -41,7 +41,7 @@ pub enum Body {
         /// The keys to read.
         query: Query,
     },
-    /// Waits for changes of keys, and returns these changes.
+    /// Waits for keys to change, and returns the changes.
     Watch(WatchQuery),
     /// Renews a lease. Only the leader can renew a lease.
     RenewLease {
@@ -50,8 +50,7 @@ pub enum Body {
     },
     /// Requests all leases with their remaining times, which only the leader knows.
     Leases {
-        /// The list starts after the lease with this id. With the value 0, the list starts with the
-        /// first lease.
+        /// Lists the leases after this id. Use 0 to start from the beginning.
         after: u64,
     },
     /// Requests the status of the node.
@@ -74,15 +73,13 @@ pub enum Body {
     Lease {
         /// The id of the lease.
         lease: u64,
-        /// The list of keys starts after this key. With an empty `after`, the list starts with the
-        /// first key.
+        /// Lists the keys after this key. Leave empty to start from the beginning.
         #[serde(with = "serde_bytes")]
         after: Vec<u8>,
     },
     /// Requests the hash of all keys. At the same revision, all nodes have the same hash.
     Hash {
-        /// The hash refers to the state at this revision. The value 0 means the newest revision of
-        /// the node that answers.
+        /// The revision to hash, or 0 for the responding node's latest revision.
         revision: u64,
     },
     /// Changes the users and roles.

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::Durations;
 
-/// The start of a [`NodeStatus::note`] about the continuous backup. Such a problem makes no request fail.
+/// The prefix of a [`NodeStatus::note`] line about the continuous backup. Backup problems do not fail requests.
 #[doc(hidden)]
 pub const BACKUP_NOTE: &str = "the backup to";
 
-/// The start of a line of [`NodeStatus::note`] about a problem that leaves the node healthy.
+/// The prefix of a [`NodeStatus::note`] line for a warning, which does not make the node unhealthy.
 #[doc(hidden)]
 pub const WARNING_NOTE: &str = "warning: ";
 
@@ -44,7 +44,7 @@ pub struct NodeStatus {
     pub client_address: String,
     /// The time since the process started to serve requests, in milliseconds.
     pub uptime_ms: u64,
-    /// The problems of the node and their remedies, one in each line, the most serious first. `None` if there is none.
+    /// The node's problems and their remedies, one per line, most serious first. `None` if there are no problems.
     pub note: Option<String>,
     /// The role of the node in its current term.
     pub role: Role,
@@ -60,7 +60,7 @@ pub struct NodeStatus {
     pub disk: DiskStatus,
     /// The memory that the process uses, in bytes.
     pub memory_bytes: u64,
-    /// The time of the node's clock, in milliseconds since 1970.
+    /// The node's wall-clock time, in milliseconds since the Unix epoch.
     pub clock_ms: u64,
     /// Latency histograms since the start of the node. The module [`times`] defines the keys of the map.
     pub durations: BTreeMap<String, Durations>,
@@ -188,7 +188,7 @@ pub struct StoreStatus {
     pub leases: u64,
     /// The number of open sessions.
     pub sessions: u64,
-    /// The number of watches on this node that wait for a change.
+    /// The number of watches waiting for a change on this node.
     pub watches: u64,
     /// The cluster time in microseconds: the replicated clock by which sessions and leases expire.
     pub cluster_time_micros: u64,
@@ -221,8 +221,8 @@ pub struct MemberStatus {
     pub voter: bool,
     /// The role of the member.
     pub role: MemberRole,
-    /// The newest cluster version that the member allows. During a trial upgrade, its binary supports a newer
-    /// version.
+    /// The newest cluster version that the member allows. During a trial upgrade, this is lower than the version its
+    /// binary supports.
     pub newest_version: u32,
     /// The address (`host:port`) for connections from other members.
     pub peer_address: String,
@@ -245,8 +245,8 @@ pub struct MemberStatus {
     /// How the leader sends entries to the member: `probe`, `replicate` or `snapshot`. Only the
     /// leader reports this field.
     pub feeding: Option<String>,
-    /// Whether the member lacks entries that it had acknowledged, because its disk has lost data, or its
-    /// data directory is an old copy. The leader sends the entries again. Only the leader reports this field.
+    /// Whether the member is missing entries that it acknowledged, because its disk lost data or its data directory is an
+    /// old copy. The leader resends the entries. Only the leader reports this field.
     pub lost_acknowledged: bool,
 }
 

@@ -1,4 +1,4 @@
-//! The query of a watch, which requests changes of keys.
+//! Watch queries.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,18 +18,17 @@ pub struct WatchQuery {
     /// the store.
     #[serde(with = "serde_bytes")]
     pub end: Vec<u8>,
-    /// The first revision whose changes the client requests. With 0, the watch starts after the
-    /// current revision of the node that answers.
+    /// The revision to start watching from. With 0, the watch starts after the responding node's current revision.
     pub revision: u64,
     /// Normally empty. If the client has received only some changes of `revision`, this is the last key that
     /// it received. The answer continues after this key.
     #[serde(with = "serde_bytes")]
     pub after: Vec<u8>,
-    /// Whether the changes contain the previous versions.
+    /// Whether each change includes the key's previous version.
     pub previous: bool,
-    /// Whether the answer leaves out changes that set a key.
+    /// Whether to filter out puts.
     pub skip_puts: bool,
-    /// Whether the answer leaves out deletions.
+    /// Whether to filter out deletes.
     pub skip_deletes: bool,
 }
 

@@ -31,11 +31,11 @@ pub(crate) struct Attempts {
     pub(crate) round: Round,
     /// Whether retries must stop once an attempt may have been applied, as for a write without a session.
     pub(crate) once: bool,
-    /// Whether the request is a transaction that changes nothing.
+    /// Whether the request is a read-only transaction.
     pub(crate) is_read_only: bool,
     /// Whether an attempt may have been applied.
     pub(crate) maybe_applied: bool,
-    /// Whether a node has accepted the write, but has not seen it commit within one attempt.
+    /// Whether a node accepted the write, but the attempt timed out before the commit.
     pub(crate) is_commit_slow: bool,
     /// Whether this call has already failed on the node that the client currently uses, usually the leader.
     /// The client retries at once after the first failure there, and backs off after later failures.
@@ -95,8 +95,7 @@ impl Attempts {
         sleep_until(self.limit.ends_at.min(Instant::now() + pause)).await;
     }
 
-    /// Returns the error for a call that has reached its deadline. `trouble` is the reason why no node serves
-    /// requests, or `None` if the reason is unknown.
+    /// Returns the error for a call that reached its deadline. `trouble` explains why no node is available, if known.
     pub(crate) fn overdue(&self, trouble: Option<NodeError>) -> Error {
         let last = trouble.map(Box::new).or_else(|| self.last.clone());
         self.fail(Cause::DeadlinePassed { deadline: self.limit.length, last })

@@ -38,8 +38,7 @@ struct View {
     /// The endpoints, followed by the other known nodes.
     nodes: Vec<Arc<Node>>,
     endpoints: usize,
-    /// The node that gets the requests: the leader, or a follower that has served a read. `None`
-    /// while the client searches for a node that serves requests.
+    /// The node that requests are routed to: the leader, or a follower that has served a read. `None` during a search.
     serving: Option<Arc<Node>>,
     search: Search,
     /// The first cluster id reported by any of `nodes`. The client refuses nodes of another cluster.
@@ -112,15 +111,13 @@ impl Cluster {
         &*self.connector
     }
 
-    /// Returns the node that currently gets the client's requests, and its open connection. Returns `None` if
-    /// the caller must search for a node.
+    /// Returns the node that requests are routed to and its open connection, or `None` if a search is needed.
     pub(crate) fn serving(&self, round: &mut Round) -> Option<(Arc<Node>, Arc<Connection>)> {
         self.view().serving(round)
     }
 
-    /// Chooses the node for the next attempt. The returned flag is true if the node is `View::serving`, the node that
-    /// currently gets the client's requests. The flag is false if the node is only a guess, made while the client
-    /// searches for a working node. Returns `None` when the timeout is reached.
+    /// Chooses the node for the next attempt, or returns `None` on timeout. The flag is true for the current serving node
+    /// (`View::serving`), and false for a candidate picked by the search.
     pub(crate) async fn choose(&self, round: &mut Round, limit: Deadline) -> Option<(Arc<Node>, bool)> {
         loop {
             // Subscribes before checking the view, so that a notification in between is not lost.
@@ -137,13 +134,13 @@ impl Cluster {
         }
     }
 
-    /// Whether the client can repeat a refused request after a new login. A call logs in again at
-    /// most once; `has_logged_in` records that it has done so. The login can also be a client certificate.
+    /// Whether to reauthenticate and retry a refused request. This also applies to client certificates. A call
+    /// reauthenticates at most once, which `has_logged_in` tracks.
     pub(crate) fn logs_in_again(&self, problem: &Problem, has_logged_in: &mut bool) -> bool {
         problem.needs_login() && !mem::replace(has_logged_in, true)
     }
 
-    /// Returns the endpoints in the order in which the caller has passed them.
+    /// Returns the endpoints in their original order.
     pub(crate) fn endpoints(&self) -> Vec<Arc<Node>> {
         let view = self.view();
         view.nodes[..view.endpoints].to_vec()
@@ -187,7 +184,7 @@ impl Cluster {
         }
     }
 
-    /// If `node` currently gets the client's requests, stops using it and starts a search for another node.
+    /// If requests are currently routed to `node`, stops using it and starts a search for another node.
     pub(crate) fn leave(&self, node: &Arc<Node>) {
         let mut view = self.view();
         if view.serving.as_ref().is_some_and(|it| Arc::ptr_eq(it, node)) {

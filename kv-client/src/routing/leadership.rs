@@ -14,10 +14,11 @@ use crate::connection::leader_check::{StartLeaderQuery, Suspect};
 use crate::connection::timeouts::Timeouts;
 use crate::protocol::{Body, Leader, NodeStatus, Refusal, Role};
 
-/// How long a query waits for a connection. A slower one opens in the background and serves the next query.
+/// How long a query waits to connect. After that, connecting continues in the background for the next query.
 const CONNECT_WAIT: Duration = Duration::from_millis(300);
 
-/// The result holds a weak reference, because the cluster owns the connection that stores it.
+/// Builds the callback that starts a leader query. It is stored in a connection that `cluster` owns, so it holds a weak
+/// reference to avoid a cycle.
 pub(super) fn finder(cluster: &Arc<Cluster>, forwards: bool) -> StartLeaderQuery {
     let cluster = Arc::downgrade(cluster);
     Box::new(move |suspect| Box::pin(check(Weak::clone(&cluster), suspect, forwards)))
@@ -36,7 +37,7 @@ async fn check(cluster: Weak<Cluster>, suspect: Suspect, forwards: bool) -> Opti
     Some(Refusal::NotLeader { leader: Some(leader) })
 }
 
-/// Asks all nodes except the suspect, and returns the first other leader that one of them names.
+/// Queries all other nodes, and returns the first reported leader that is not the suspect.
 async fn other_leader(cluster: Arc<Cluster>, Suspect { node_id, term, .. }: Suspect) -> Option<Leader> {
     let mut queries = JoinSet::new();
     for node in cluster.nodes() {
@@ -60,7 +61,7 @@ async fn other_leader(cluster: Arc<Cluster>, Suspect { node_id, term, .. }: Susp
     None
 }
 
-/// Returns the leader according to the node's status, or `None` if the node names none in time.
+/// Asks a node who the leader is. Returns `None` if it does not know or does not respond in time.
 pub(crate) async fn leader_known_to(connection: &Connection, limit: Deadline) -> Option<Leader> {
     leader_in(status(connection, limit).await?)
 }

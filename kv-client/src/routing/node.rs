@@ -52,7 +52,7 @@ impl Node {
         })
     }
 
-    /// Returns the same node with a second connection, on which the node forwards requests to the leader.
+    /// Returns a second handle to this node, with its own connection on which requests are forwarded to the leader.
     pub(crate) fn relay(&self) -> Arc<Self> {
         Arc::clone(self.relay.get_or_init(|| Self::create(&self.address, true)))
     }
@@ -156,7 +156,7 @@ async fn connect(node: &Node, cluster: &Arc<Cluster>) -> Dialed {
     Ok(Arc::new(connection))
 }
 
-/// Returns the problem of a node that has closed the connection during the handshake.
+/// Diagnoses why a node closed the connection during the handshake.
 async fn why_closed(node: &Node, cluster: &Cluster) -> Problem {
     let Ok(stream) = cluster.connector().connect(node.address()).await else { return Problem::Closed };
     refusal_of_old_node(stream).await.map_or(Problem::Closed, Problem::HelloRefused)

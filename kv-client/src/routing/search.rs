@@ -80,7 +80,7 @@ impl Search {
         self.failures.push(failure);
     }
 
-    /// Returns the error that explains best why no node serves requests.
+    /// Returns the error that best explains why no node is available.
     pub(crate) fn cause(&self) -> Option<&NodeError> {
         self.failures.iter().max_by_key(|failure| match &failure.problem {
             // A follower's redirect ranks lowest, because it does not say what is wrong with the leader.

@@ -1,4 +1,4 @@
-//! What an undo knows about Kubernetes: which keys belong to a namespace, and when the namespace was deleted.
+//! Kubernetes support for undo: determines which keys belong to a namespace and when it was deleted.
 
 mod metadata;
 mod timeline;
@@ -8,8 +8,8 @@ pub use timeline::Timeline;
 
 /// A namespace in the key space of one Kubernetes cluster.
 ///
-/// Below the API server's `--etcd-prefix`, a key consists of a resource, the namespace if the resource has one, and a
-/// name. Names contain no slash, and API groups always contain a dot, so the key alone tells these parts apart:
+/// After the API server's `--etcd-prefix`, a key consists of a resource, a namespace (for namespaced resources) and a
+/// name. Names never contain a slash and API groups always contain a dot, so keys parse unambiguously:
 ///
 /// ```text
 /// pods/shop/web              namespaces/shop
@@ -25,7 +25,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// `prefix` ends with a slash.
+    /// Creates a namespace. `prefix` must end with a slash.
     #[must_use]
     pub fn new(prefix: &[u8], name: &str) -> Self {
         Self { prefix: prefix.to_vec(), name: name.to_owned() }

@@ -34,7 +34,7 @@ pub enum Conversion {
     ToKvd,
     /// A snapshot that both `etcdutl` and `kvd` restore.
     ToEtcd {
-        /// A new password of `root`, which applies only in etcd. See [`Backup::needs_root_password`].
+        /// A new `root` password, which takes effect only in etcd. See [`Backup::needs_root_password`].
         root_password: Option<Secret>,
     },
 }
@@ -49,8 +49,7 @@ impl Backup {
     }
 }
 
-/// Writes `backup` to the file `path`. The file appears when it is complete, and replaces an older one. Returns a
-/// report for the operator.
+/// Writes `backup` to `path`, atomically replacing any existing file. Returns a report for the operator.
 ///
 /// # Errors
 /// [`BackupError`]: no file was changed.
@@ -101,10 +100,11 @@ pub(crate) fn checked_directory<'a>(source: &Path, path: &'a Path) -> Result<&'a
     Ok(directory)
 }
 
-/// Refuses a path in the source, and a path at which a rename would replace a pipe, a device or a link.
+/// Rejects an output path that is inside the source, or that names a pipe, device or symlink, which the final rename
+/// would replace.
 fn check_path(source: &Path, path: &Path, directory: &Path) -> Result<(), BackupError> {
     let whole = directory.join(path.file_name().unwrap_or_default());
-    // In a container, the data directory can be the only persistent storage.
+    // Allow output next to `member`, because the data directory may be a container's only persistent storage.
     let member = source.join(MEMBER);
     let source = if matches!(layout::Contents::of(source), layout::Contents::Nested | layout::Contents::Etcd)
     {
@@ -147,7 +147,7 @@ pub(crate) fn write_file(
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> Result<(), BackupError> {
     let failed = |source| BackupError::Output { path: path.to_owned(), source };
-    // The name is fixed, so that the next run removes what an interrupted one has left.
+    // Use a fixed temporary name, so that the next run cleans up after an interrupted one.
     let unfinished = path.with_added_extension("kvd-unfinished");
     _ = fs::remove_file(&unfinished);
     let file =
@@ -155,7 +155,7 @@ pub(crate) fn write_file(
     write(&mut BufWriter::with_capacity(BUFFER_BYTES, &file))
         .and_then(|()| file.sync_all())
         .and_then(|()| fs::rename(&unfinished, path))
-        // The first error is the one that the operator needs.
+        // Ignore cleanup errors, so that the original error is reported.
         .inspect_err(|_| drop(fs::remove_file(&unfinished)))
         .and_then(|()| File::open(directory)?.sync_all())
         .map_err(failed)
@@ -172,7 +172,7 @@ pub(crate) fn lost_passwords(backup: &Backup, has_root_password: bool) -> Vec<St
     users.filter(|name| !has_root_password || *name != ROOT).map(str::to_owned).collect()
 }
 
-/// States what etcd needs for a file of `length` bytes, and what it loses.
+/// Explains how to restore a snapshot of `length` bytes in etcd, and what is lost in the conversion.
 fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
     let quota = etcd_quota(length);
     let mut text = format!(

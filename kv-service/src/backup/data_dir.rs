@@ -1,9 +1,9 @@
 //! Reads the store in the data directory of a stopped node.
 //!
-//! A log does not record which of its entries are committed. Each acknowledged write is in the log of a majority, so
-//! the result includes all entries, as after `kvd recover`.
+//! The log does not record which entries are committed. Every acknowledged write is in a majority of the logs, so all
+//! entries are treated as committed, as `kvd recover` does.
 //!
-//! Invariant (look only): no file changes. A shared lock keeps the node from starting meanwhile.
+//! Invariant (look only): no file is modified. A shared lock prevents the node from starting during the read.
 
 use std::fmt::Display;
 use std::fs::{File, TryLockError};
@@ -25,7 +25,7 @@ use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS, lock_shared, stated_formats};
 use crate::node::layout::Contents;
 use crate::store::Store;
 
-/// The last entry of a log, and the members after it.
+/// A log's last entry, and the membership as of that entry.
 pub(crate) struct LogEnd {
     pub(crate) last: EntryId,
     pub(crate) configuration: Option<Configuration>,
@@ -51,7 +51,7 @@ pub(crate) fn read_with_end(dir: &Path) -> Result<(Backup, LogEnd), BackupError>
         OpenError::NotInitialised { .. } if Contents::of(dir) == Contents::Flat && stored_bytes(dir) > 0 => {
             damaged(dir, "the log is missing")
         }
-        OpenError::NotInitialised { .. } => unusable(dir, "contains no log of kvd", NAME_A_SOURCE),
+        OpenError::NotInitialised { .. } => unusable(dir, "contains no kvd log", NAME_A_SOURCE),
         OpenError::Io(failure) => unusable(dir, failure, CHECK_ACCESS),
         error => damaged(dir, error),
     })?;
@@ -64,7 +64,7 @@ pub(crate) fn read_with_end(dir: &Path) -> Result<(Backup, LogEnd), BackupError>
     loaded.map(|(store, end)| (Backup::new(dir, store, Vec::new()), end))
 }
 
-/// An upper bound of what a load reads: one snapshot, and the log.
+/// An upper bound on the bytes that loading reads: the largest snapshot plus the log.
 pub(super) fn stored_bytes(dir: &Path) -> u64 {
     let lengths = |name| {
         let files = dir.join(name).read_dir().into_iter().flatten();
@@ -77,7 +77,7 @@ fn load(dir: &Path, log: &Inspection<StdFs>, allowance: &Allowance) -> Result<(S
     let (mut store, snapshot, newer_damage) = newest_snapshot(dir, allowance)?;
     let last =
         replay(&mut store, snapshot.last, log, Some(allowance)).map_err(|reason| damaged(dir, reason))?;
-    // Only a log that continues the older snapshot shows that the corrupt one is not needed.
+    // A corrupt newer snapshot can be skipped only if the log continues from the older snapshot.
     if let Some(reason) = newer_damage.first().filter(|_| last == snapshot.last) {
         return Err(damaged(dir, reason));
     }
@@ -88,9 +88,9 @@ fn load(dir: &Path, log: &Inspection<StdFs>, allowance: &Allowance) -> Result<(S
             "use the directory of another member",
         ));
     }
-    // A reader of the backup must not be able to create tokens for the cluster.
+    // Replace the secret, so that the backup cannot be used to forge tokens for the cluster.
     store.replace_secret();
-    // A log that the snapshot has superseded can still hold a configuration.
+    // Use the log's configuration only if its entry was replayed, because the snapshot may have superseded the log.
     let replayed = snapshot.last.index.next()..=last.index;
     let in_log = log.configuration.as_ref().filter(|(index, _)| replayed.contains(index));
     let configuration = in_log.map(|(_, members)| members).or(snapshot.configuration.as_deref()).cloned();
@@ -165,7 +165,7 @@ fn replay(
             Err(_covered_by_the_snapshot) => continue,
         };
         for block in blocks {
-            // The node has stopped after it got a snapshot from the leader, and before it discarded this log.
+            // The log is stale: the node stopped after installing a leader's snapshot but before discarding the log.
             if (block.first_index()..=block.last_index()).contains(&snapshot.index)
                 && block.slice(snapshot.index, snapshot.index).last_id() != snapshot
             {

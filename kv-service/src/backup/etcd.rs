@@ -8,14 +8,14 @@
 //!          consistent_index, term                              u64
 //! kvd      number u64                                          the next bytes of the supplement
 //! ```
-//! These numbers are big-endian. The module `access` has the buckets of the users and roles. The buckets of the
-//! members and alarms are empty.
+//! Integers are big-endian. See the `access` module for the user and role buckets. The member and alarm buckets are
+//! empty.
 //!
-//! The *supplement* is a snapshot of the store without the records of its keys. It has all that etcd's buckets lack,
-//! so `kvd` reads the same state back. etcd ignores that bucket, but keeps it.
+//! The *supplement* is a store snapshot without the key records. It holds everything that etcd's buckets cannot
+//! represent, so `kvd` can read back the identical state. etcd ignores the `kvd` bucket but preserves it.
 //!
-//! Invariant (supplement of this state): the supplement counts only while the database has the transaction number
-//! with which it was written. So it is ignored once etcd or one of its tools has changed the database.
+//! Invariant (supplement of this state): the supplement is valid only while the database's transaction id is unchanged,
+//! so it is ignored once etcd or an etcd tool has modified the database.
 
 pub(crate) mod access;
 pub(super) mod bbolt;

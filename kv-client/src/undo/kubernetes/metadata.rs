@@ -9,13 +9,13 @@ use serde_bytes::ByteBuf;
 #[serde(default, rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct Metadata {
-    /// Differs between two objects that have had the same name.
+    /// The object's UID, which distinguishes it from earlier objects with the same name.
     #[prost(string, tag = "5")]
     pub uid: String,
     #[prost(bytes = "vec", optional, tag = "9")]
     #[serde(deserialize_with = "optional_bytes")]
     deletion_timestamp: Option<Vec<u8>>,
-    /// The garbage collector deletes the object if none of these exists.
+    /// The object's owners. The garbage collector deletes the object once all of them are gone.
     #[prost(message, repeated, tag = "13")]
     pub owner_references: Vec<Owner>,
 }
@@ -47,7 +47,7 @@ struct Object {
 }
 
 impl Metadata {
-    /// Returns `None` if the value is encrypted or has another encoding.
+    /// Parses a stored value. Returns `None` if it is encrypted or is neither protobuf nor JSON.
     #[must_use]
     pub fn of(value: &[u8]) -> Option<Self> {
         let object = match value.strip_prefix(b"k8s\0") {

@@ -3,8 +3,8 @@
 //! A deletion begins with a write that sets the Namespace's `deletionTimestamp`. The namespace controller then deletes
 //! the objects, reports its progress in further writes, and finally removes the key.
 //!
-//! If the Namespace is encrypted, its default ServiceAccount tells these writes apart: every active namespace has that
-//! account, and the controller deletes it before the first report.
+//! An encrypted Namespace cannot be parsed, so its phase is inferred from the default ServiceAccount. Every active
+//! namespace has that account, and the controller deletes it before its first progress report.
 
 use std::collections::BTreeSet;
 
@@ -72,7 +72,7 @@ impl Timeline {
     fn versions(&self) -> Vec<(u64, bool)> {
         let mut versions = Vec::new();
         let mut has_account = false;
-        // An encrypted version is judged when it is replaced.
+        // An encrypted version counts as active if the ServiceAccount still exists when the version is overwritten.
         let mut encrypted = None;
         for &(revision, event) in &self.events {
             match event {

@@ -18,10 +18,10 @@ use crate::store::journal::Journal;
 use crate::tasks::clock::ClusterClock;
 use crate::tasks::workers::Workers;
 
-/// How long a stopping leader waits for its quorum, to take its last mark.
+/// How long a leader that is shutting down waits for a quorum to confirm its final mark (idle heartbeat).
 const MARK_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How long a stopping node waits for the last entries to be stored.
+/// How long shutdown waits for the remaining entries to be uploaded.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Owns the backup tasks, and aborts them when dropped.
@@ -81,7 +81,7 @@ impl Archiver {
         }
     }
 
-    /// Lets a leader store its last entries.
+    /// Stops the backup, first giving a leader time to upload its remaining entries.
     pub(crate) async fn stop(mut self) {
         self.shared.is_stopping.send_replace(true);
         _ = timeout(STOP_TIMEOUT, &mut self.shipper).await;

@@ -22,13 +22,13 @@ pub(super) struct Catalog {
     pub(super) flagged: BTreeSet<String>,
 }
 
-/// The objects of a directory, and of the directories that it continues. They belong to one log.
+/// The objects in a directory and its ancestors, which all belong to the same log.
 #[derive(Clone, Debug)]
 pub(super) struct Chain {
     /// The path of the last directory.
     pub(super) path: String,
     pub(super) directory: Directory,
-    /// Not empty, and in ascending order of their last indexes.
+    /// Sorted by last log index. Never empty.
     pub(super) objects: Vec<Arc<Object>>,
     /// Whether one of its directories has the flag [`DIVERGED`].
     pub(super) is_flagged: bool,
@@ -95,8 +95,8 @@ impl Catalog {
         Some(chain)
     }
 
-    /// Returns a chain for each directory that no child fully inherits, ordered by end. A deposed leader's late upload
-    /// leaves a short extra chain, which [`merged`](Self::merged) folds in.
+    /// Returns one chain per directory whose objects are not all inherited by a child, sorted by end position. A late
+    /// upload by a deposed leader shows up as an extra chain, which [`merged`](Self::merged) eliminates.
     pub(super) fn ends(&self) -> Vec<Chain> {
         let mut children = BTreeMap::<_, Vec<&Parent>>::new();
         for (directory, _) in self.directories.values() {
@@ -118,7 +118,7 @@ impl Catalog {
         ends
     }
 
-    /// Like [`ends`](Self::ends), but joins each chain with a longer one that has the same entries.
+    /// Like [`ends`](Self::ends), but merges any chain that is a prefix of a longer chain into that chain.
     pub(super) fn merged(&self, target: &dyn Target) -> io::Result<Vec<Chain>> {
         let mut merged: Vec<Chain> = Vec::new();
         'ends: for end in self.ends().into_iter().rev() {
@@ -178,7 +178,7 @@ impl Chain {
         self.entries().filter(move |object| object.end.index >= first && object.first() <= Some(last))
     }
 
-    /// The last entry that follows `index` without a gap, according to the names.
+    /// The last log index reachable from `index` without a gap, judging by object names.
     pub(super) fn reach(&self, index: u64) -> u64 {
         let follow = |last: u64, object: &Object| match object.first() <= Some(last + 1) {
             true => last.max(object.end.index),
@@ -187,7 +187,7 @@ impl Chain {
         self.entries().fold(index, follow)
     }
 
-    /// The last entry that can be restored, according to the names.
+    /// The last restorable log index, judging by object names.
     pub(super) fn restorable_index(&self) -> Option<u64> {
         self.fulls().next_back().map(|full| self.reach(full.end.index))
     }
@@ -207,8 +207,8 @@ impl Chain {
         self.objects.iter().rfind(|object| keys.contains(&object.key)).map(|object| object.end.index)
     }
 
-    /// Whether the time of the [`end`](Self::end) is that of a mark, which states that no further entry existed then.
-    /// The time of an entry states nothing about later entries.
+    /// Whether the [`end`](Self::end) timestamp comes from a mark (idle heartbeat). Unlike an entry's timestamp, a mark
+    /// proves that no later entry existed at that time.
     fn ends_with_mark(&self, target: &dyn Target) -> io::Result<bool> {
         let Some(last) = self.objects.last() else { return Ok(false) };
         if last.first().is_none() {
@@ -220,11 +220,12 @@ impl Chain {
         }
     }
 
-    /// Whether an entry after the mark existed before the mark's time, which cannot happen in one cluster.
+    /// Whether this chain has an entry with a higher index than `mark` but an earlier time. That is impossible if the
+    /// same cluster wrote both.
     ///
-    /// The names are not enough: an object with only the first entry of a term repeats an earlier time in its name. So
-    /// the time recorded with the entry decides. A command without a time counts, because it can come from a copy with a
-    /// wrong clock, and a restore must then ask.
+    /// Uses the entries' own timestamps, because an object that holds only a term's first entry reuses an earlier time in
+    /// its name. A command without a timestamp is treated as a contradiction: it may come from a clone with a wrong
+    /// clock, so the operator must choose which chain to restore.
     fn contradicts(&self, mark: Moment, target: &dyn Target) -> io::Result<bool> {
         let is_early = |time_ms: u64| time_ms + TOLERANCE_MS < mark.time_ms;
         let later = self.entries_between(mark.index + 1, u64::MAX);

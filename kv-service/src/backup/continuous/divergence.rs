@@ -1,8 +1,8 @@
 //! Detects backup chains that have this cluster's ID but diverge from its log. They arise when a clone of the disks
 //! runs, or when the cluster is reverted to older disks, and may hold the only record of acknowledged writes.
 //!
-//! Invariant (kept): retention never deletes from a diverged chain. It does expire this cluster's entries that prove
-//! the divergence, so the leader records the finding as an empty *flag* object in the diverged directory.
+//! Invariant (kept): retention never deletes from a diverged chain. The entries in our own chain that prove the
+//! divergence eventually expire, so the leader writes an empty *flag* object to the diverged directory.
 
 use std::io;
 
@@ -12,7 +12,8 @@ use super::shipping::{Writer, journal_continues};
 use super::target::Target;
 use crate::config::time::shown;
 
-/// Returns the cluster's chains that `own` does not continue. For a deposed leader, that includes its successor's.
+/// Returns the cluster's chains that are not a prefix of `own`. On a deposed leader, this includes the new leader's
+/// chain.
 pub(super) fn find(target: &dyn Target, catalog: &Catalog, own: &Chain) -> io::Result<Vec<Chain>> {
     let mut diverged = Vec::new();
     for other in catalog.ends() {
@@ -41,7 +42,8 @@ pub(super) fn without_predecessors(
     Ok(diverged)
 }
 
-/// Stores the missing flags, or removes all of them if no chain has diverged. The next pass retries failures.
+/// Flags each diverged chain, or removes all flags if there are no diverged chains. Failures are retried on the next
+/// pass.
 pub(super) fn update_flags(target: &dyn Target, catalog: &Catalog, diverged: &[Chain]) {
     let flag = |directory: &str| format!("{directory}/{DIVERGED}");
     for chain in diverged.iter().filter(|chain| !catalog.flagged.contains(&chain.path)) {
@@ -52,8 +54,8 @@ pub(super) fn update_flags(target: &dyn Target, catalog: &Catalog, diverged: &[C
     }
 }
 
-/// Whether a restore of the newest state of `own` may read from this directory. After a fork, one directory has both the
-/// end of the other chain and the start of this one.
+/// Whether restoring the latest state of `own` may read from this directory. After a fork, the diverged chain's last
+/// directory also holds the start of `own`.
 fn depends_on(own: &Chain, path: &str) -> bool {
     let Some(full) = own.fulls().next_back() else { return true };
     let mut needed = own.entries_between(full.end.index + 1, u64::MAX);
@@ -68,8 +70,8 @@ pub(super) fn describe(diverged: &[Chain], own: &Chain) -> Option<String> {
         false => "Then move that directory to an archive outside the target, which clears this warning",
     };
     Some(format!(
-        "also has another history of this cluster, up to {}, in {}. Either this cluster runs on older disks and lacks \
-         those writes, or a copy of its disks has used the same target. Stop any copy that is still running, and save \
+        "also has another history of this cluster, up to {}, in {}. Either this cluster runs on older disks and is \
+         missing those writes, or a copy of its disks has used the same target. Stop any copy that is still running, and save \
          that backup chain to a file with kvd snapshot convert. {advice}",
         shown(other.end()),
         other.path

@@ -25,7 +25,7 @@ const MAGIC: &[u8] = b"kvd log";
 const HASH_BYTES: usize = 16;
 const DATES_BYTES: usize = 32;
 
-/// The number of objects that [`continues`] reads to find a command.
+/// The maximum number of objects that [`continues`] reads while looking for a command.
 const MAX_COMPARED: usize = 8;
 
 /// An idle heartbeat: proof that the log ended at `at.index` at the time `at.time_ms`.
@@ -38,7 +38,7 @@ pub(super) struct Mark {
 /// What the uploading leader knew about the entries' timestamps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Dates {
-    /// A time outside this range comes from a wrong clock, and does not count.
+    /// The range of plausible timestamps. Any other timestamp comes from a wrong clock and is ignored.
     pub(super) possible: RangeInclusive<u64>,
     /// A mark after the last entry.
     pub(super) mark: Option<Mark>,
@@ -79,7 +79,7 @@ pub(super) struct Entries {
 }
 
 impl Dates {
-    /// No restriction, as in format 1.
+    /// Accepts any timestamp, as format 1 does.
     pub(super) const ANY: Self = Self { possible: 1..=u64::MAX, mark: None };
 
     pub(super) fn of(&self, record: &Record, entry: &EntryRef<'_>) -> Date {
@@ -103,7 +103,7 @@ impl Entries {
     }
 }
 
-/// Stores a segment. Format 1 has no `dates`. `before_ms` is the time of the object before it.
+/// Uploads a journal segment, in format 1 if `dates` is `None`. `before_ms` is the previous object's timestamp.
 pub(super) fn store(
     target: &dyn Target,
     directory: &str,
@@ -121,7 +121,7 @@ pub(super) fn store(
     let records = journal::decode(segment.records.clone()).map_err(io::Error::other)?;
     let has_format_1 = dates.is_none();
     let entries = Entries { records, dates: dates.unwrap_or(Dates::ANY), hash: segment.hash() };
-    // The first entry of a term has no time of its own, so it does not extend the times that can be restored.
+    // Skip a term's first entry: it has no timestamp of its own, so it must not extend the restorable time range.
     let counts = |(entry, date): &(EntryRef<'_>, Date)| {
         has_format_1 || date.is_exact() || entry.kind == EntryKind::Normal
     };
@@ -145,10 +145,10 @@ pub(super) fn store(
     Ok(object)
 }
 
-/// Reads and checks an object. The kind of the error is `InvalidData` if the object is corrupt.
+/// Reads and verifies an object. Fails with `InvalidData` if it is corrupt.
 pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> {
     let mut bytes = Vec::new();
-    // A growing buffer would need twice the memory. If the listed size is absurd, the read decides.
+    // Preallocate, because growing the buffer could double memory use. Ignore failure: the listed size may be wrong.
     _ = bytes.try_reserve_exact(object.bytes as usize);
     target.open(&object.key)?.read_to_end(&mut bytes)?;
     let damaged = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
@@ -170,7 +170,7 @@ pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> 
             Dates { possible: earliest..=latest, mark: (time_ms > 0).then_some(mark) }
         }
         format => {
-            let text = format!("unsupported format {format} (expected 1 or 2): upgrade this program");
+            let text = format!("unsupported format {format} (expected 1 or 2): upgrade kvd");
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
     };
@@ -184,13 +184,13 @@ pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> 
     Ok(Entries { records, dates, hash })
 }
 
-/// Whether an error of [`load`] concerns the object, and not the access to the target.
+/// Whether a [`load`] error means that the object is bad or missing, rather than that the target is unavailable.
 pub(super) fn is_unusable(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, NotFound, Unsupported};
     matches!(error.kind(), InvalidData | NotFound | Unsupported)
 }
 
-/// The term and the checksum of entries, by their indexes.
+/// Maps a log index to the entry's term and checksum.
 pub(super) type Fingerprints = BTreeMap<u64, (Term, u32)>;
 
 pub(super) fn fingerprints(records: &[Record]) -> impl Iterator<Item = (u64, (Term, u32))> {

@@ -21,7 +21,7 @@ use crate::store::journal::Moment;
 /// However small the store is, this many bytes of entries may accumulate between full backups.
 const MIN_ENTRIES_BYTES: u64 = 256 << 20;
 
-/// The first record of a snapshot is shorter than this.
+/// An upper bound on the size of a snapshot's first record.
 const HEAD_BYTES: u64 = 4096;
 
 /// When a backup chain needs its next full backup.
@@ -35,7 +35,7 @@ pub(super) enum FullBackupDue {
     After(u64),
 }
 
-/// The size of the entries after a full backup at which the next one is due.
+/// How many bytes of entries may follow `full` before the next full backup is due.
 pub(super) fn entries_bytes(full: &Object) -> u64 {
     MIN_ENTRIES_BYTES.max(2 * full.bytes)
 }
@@ -52,8 +52,8 @@ pub(super) fn due(chain: &Chain, old_ms: Option<u64>) -> FullBackupDue {
     }
 }
 
-/// Caches the results of reading full backups back. Each is read at most twice: while it is the latest, and before
-/// retention deletes older objects in its favour.
+/// Caches verification results for full backups. Each backup is read at most twice: once while it is the latest, and once
+/// before retention deletes the objects it supersedes.
 #[derive(Debug, Default)]
 pub(super) struct IntegrityCache {
     /// Whether each full backup that retention has read was intact.
@@ -63,7 +63,7 @@ pub(super) struct IntegrityCache {
     newest: Option<(String, bool)>,
 }
 
-/// Reads the whole object, and compares it with its hash.
+/// Downloads the object and verifies its hash.
 fn read_back(target: &dyn Target, full: &Object) -> io::Result<bool> {
     match format::check(BufReader::with_capacity(256 << 10, target.open(&full.key)?), full.bytes) {
         Ok(()) => Ok(true),
@@ -76,7 +76,7 @@ fn read_back(target: &dyn Target, full: &Object) -> io::Result<bool> {
 }
 
 impl IntegrityCache {
-    /// Forgets the objects that the target no longer has.
+    /// Evicts the results for deleted objects.
     pub(super) fn retain(&mut self, catalog: &Catalog) {
         let fulls: BTreeSet<_> =
             catalog.objects().filter(|object| object.is_full()).map(|object| &object.key).collect();
@@ -110,7 +110,7 @@ impl IntegrityCache {
     }
 }
 
-/// Stores a copy of the store, and reads it back.
+/// Uploads a full backup of `copy`, then reads it back to verify it.
 pub(super) fn store_checked(
     target: &dyn Target,
     checks: &mut IntegrityCache,
@@ -121,7 +121,7 @@ pub(super) fn store_checked(
 ) -> io::Result<Object> {
     let cluster_time = copy.stats().cluster_time_micros;
     let object = store(target, directory, copy, time_ms, data_dir)?;
-    // The object can replace a corrupt one with the same name.
+    // Discard cached results: the upload may have replaced a corrupt object with the same name.
     checks.newest = None;
     checks.bases.remove(&object.key);
     if !checks.is_newest_intact(target, &object)? {
@@ -159,7 +159,7 @@ fn store(
         let sent = thread::Builder::new().spawn_scoped(scope, || runtime.block_on(sending)?)?;
         let created = create(target, &object, parts);
         match sent.join() {
-            // A failure of the target cancels the sending.
+            // `BrokenPipe` only means that the upload failed, so report the upload's error in that case.
             Ok(Err(error)) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
             _ => created.map(|()| object),
         }

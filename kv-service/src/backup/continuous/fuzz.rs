@@ -25,7 +25,7 @@ use crate::store::journal::{self, Moment};
 const IN_MEMORY: &str = "the target is in memory";
 
 impl fuzz::Target {
-    /// The entries of the continuous backup.
+    /// The fuzz target for the continuous backup's `.entries` objects.
     pub const ENTRIES: Self = Self { check, seeds };
 }
 

@@ -1,7 +1,7 @@
 //! Tracks the lag, errors and warnings of the continuous backup, for this node's log, status and metrics.
 //!
-//! The *lag* is the age of the oldest write that the target may lack. Every node measures it against its own log, so
-//! the lag survives a leader change, and a follower notices if the leader writes to a different target.
+//! The *lag* is the age of the oldest write not known to be backed up. Every node measures it against its own log, so the
+//! lag survives a leader change, and a follower notices if the leader backs up to a different target.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,13 +12,13 @@ use tokio::time::Instant;
 
 use crate::store::journal::Journal;
 
-/// With a longer lag, the node reports a problem.
+/// The lag above which the node reports a problem.
 pub(super) const MAX_LAG_TIME: Duration = Duration::from_secs(30);
 
 /// Beyond this many samples, adjacent pairs are merged.
 const MAX_SAMPLES: usize = 1024;
 
-/// The kinds of work, which fail separately.
+/// The backup activities whose errors are tracked separately.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Work {
     Entries,
@@ -42,13 +42,13 @@ pub(crate) struct Health(Arc<Mutex<State>>);
 #[derive(Debug)]
 struct State {
     target: String,
-    /// The error of the last attempt of each kind of work.
+    /// The latest attempt's error, indexed by `Work`.
     errors: [Option<String>; 3],
     warnings: [Option<String>; 4],
     /// The last restorable log index, as of the check that began at `checked_at`.
     stored: u64,
     checked_at: Instant,
-    /// Applied indexes after `stored`, each with the time at which the node has first seen it.
+    /// Applied indexes above `stored`, each with the time it was first observed.
     unstored: VecDeque<(u64, Instant)>,
     /// Lag from before this process started: its duration, when it was loaded, and the log index that clears it.
     inherited: Option<(Duration, Instant, u64)>,
@@ -58,9 +58,9 @@ struct State {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Report {
-    /// The age of the oldest write that the target may lack. It grows while a call hangs, too.
+    /// The age of the oldest write not known to be backed up. Keeps growing while a request to the target hangs.
     pub(crate) lag: Duration,
-    /// Why the target may lack writes, and what to do.
+    /// Why the backup may be missing writes, and how to fix it.
     pub(crate) problem: Option<String>,
     pub(crate) concern: Option<String>,
 }
@@ -90,14 +90,14 @@ impl Health {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that the node has applied this entry, and logs the start and the end of a lag.
+    /// Records the node's applied index. Logs when the backup falls behind or catches up.
     pub(super) fn applied(&self, index: u64) {
         let mut state = self.state();
         if index > state.unstored.back().map_or(state.stored, |(last, _)| *last) {
             state.unstored.push_back((index, Instant::now()));
         }
         if state.unstored.len() > MAX_SAMPLES {
-            // A merged sample has the later index and the earlier time, so the lag is never too low.
+            // Keep each pair's later index and earlier time, so that the lag is never underestimated.
             let samples = state.unstored.make_contiguous().chunks(2);
             state.unstored = samples.map(|pair| (pair[pair.len() - 1].0, pair[0].1)).collect();
         }
@@ -112,7 +112,7 @@ impl Health {
         }
     }
 
-    /// Records that the target could restore this entry, in a check that has begun at `began`.
+    /// Records that a check started at `began` found the backup restorable up to `index`.
     pub(super) fn stored(&self, index: u64, began: Instant) {
         let mut state = self.state();
         state.stored = index;
@@ -121,7 +121,7 @@ impl Health {
         state.inherited.take_if(|(_, _, last)| *last <= index);
     }
 
-    /// Records that the target has lacked entries up to `index` for this long, since before the start of this process.
+    /// Carries over lag from before this process started. It clears once `index` is backed up.
     pub(super) fn inherit(&self, lag: Duration, index: u64) {
         let mut state = self.state();
         if state.stored < index && lag > state.lag() {
@@ -129,7 +129,8 @@ impl Health {
         }
     }
 
-    /// A follower neither stores nor removes, so its errors from an earlier term no longer count.
+    /// Records the node's role, and clears the errors and warnings that only apply to the other role. For example, a
+    /// follower never uploads or deletes objects.
     pub(super) fn set_leading(&self, is_leading: bool) {
         self.state().is_leading = is_leading;
         if is_leading {
@@ -142,7 +143,7 @@ impl Health {
         }
     }
 
-    /// Records the result of an attempt, and logs the start and the end of a series of errors.
+    /// Records the result of an attempt. Logs when the backup starts failing or recovers.
     pub(super) fn record(&self, work: Work, error: Option<String>) {
         let mut state = self.state();
         let had_error = state.error().is_some();
@@ -170,7 +171,7 @@ impl Health {
         }
     }
 
-    /// Warns at shutdown if the target may lack this node's last writes.
+    /// Warns at shutdown if this node's latest writes may not be backed up.
     pub(super) fn report_stop(&self, journal: &Journal) {
         let state = self.state();
         let is_behind =
@@ -179,7 +180,7 @@ impl Health {
         drop(state);
         if is_behind {
             tracing::warn!(
-                "the backup to {target} may lack the last writes of this node; the next leader stores them, so keep the \
+                "the backup to {target} may lack the last writes of this node; the next leader will upload them, so keep the \
                  data directories until kvd snapshot verify shows revision {}",
                 journal.revision()
             );
@@ -216,10 +217,10 @@ impl State {
     fn lag_problem(&self) -> Option<String> {
         let lag = Some(self.lag()).filter(|lag| *lag > MAX_LAG_TIME)?;
         let advice = match self.is_leading {
-            true => "unless a large full backup is in progress, check whether the target is slow or hangs",
+            true => "unless a large full backup is in progress, check whether the target is slow or unresponsive",
             false => {
-                "if the leader reports no problem, it writes to another place. Give all nodes one shared directory, or \
-                 a bucket with s3://"
+                "if the leader reports no problem, it is backing up to a different location. Give all nodes one shared directory, or an \
+                 s3:// bucket"
             }
         };
         Some(format!("{BACKUP_NOTE} {} is {} s behind: {advice}", self.target, lag.as_secs()))

@@ -8,7 +8,7 @@ use crate::config::BackupConfig;
 use crate::node::{Host, Os};
 use crate::store::wall_clock::{SystemClock, system_ms};
 
-/// Opens the target. The call can block, and the node repeats it after an error.
+/// Opens the target. May block, and is retried on error.
 pub(crate) type OpenTarget = Box<dyn Fn() -> io::Result<Arc<dyn Target>> + Send + Sync>;
 
 pub(crate) trait BackupHost: Host {

@@ -34,11 +34,12 @@ const BACKUPS_PER_RETENTION: u32 = 3;
 struct Maintenance<'a> {
     shared: &'a Arc<Shared>,
     checks: Arc<Mutex<IntegrityCache>>,
-    /// When this process has stored its last full backup.
+    /// When this process last uploaded a full backup.
     stored_at: Option<Instant>,
 }
 
-/// Also runs while no entries can be stored, because a full target needs the retention to make space.
+/// Runs maintenance passes on the leader. They continue while uploads are failing, because a full target relies on
+/// retention to free space.
 pub(super) async fn run(shared: &Arc<Shared>) {
     let mut maintenance = Maintenance { shared, checks: Arc::default(), stored_at: None };
     let mut backoff = FAILURE_BACKOFF;
@@ -59,7 +60,8 @@ pub(super) async fn run(shared: &Arc<Shared>) {
                 shared.wait(interval, || shipped_bytes() - before >= bytes || is_replaced()).await;
             }
             Err(_) => {
-                // Failed attempts take at most a quarter of the time, because each can encode the whole store.
+                // Each attempt may encode the whole store, so back off enough to spend at most 25% of the time on
+                // retries.
                 shared.wait(backoff.max(3 * began.elapsed()).min(MAX_PASS_INTERVAL), is_replaced).await;
                 backoff = MAX_FAILURE_BACKOFF.min(2 * backoff);
             }
@@ -80,7 +82,7 @@ impl Maintenance<'_> {
         let directory = current.as_ref().map(|current| locked(&current.shipped).directory.clone());
         let cluster = leadership.cluster.clone();
         let list = move |_: &Shared, Writer { target, .. }: Writer<'_>| {
-            // The retention reports a target that refuses deletes.
+            // Ignore errors: retention already warns if the target refuses deletes.
             _ = target.remove_unfinished(&cluster);
             let catalog = Catalog::list(target, &cluster)?;
             let own = directory.and_then(|directory| catalog.chain(&directory));
@@ -101,7 +103,7 @@ impl Maintenance<'_> {
             {
                 divergence::update_flags(target, &catalog, &diverged);
             }
-            // A target that forbids the removal still gets its full backups.
+            // Only warn if deletion fails, so that full backups continue.
             let refusal = retention::apply(target, checks, &catalog, own.as_ref(), cutoff).err();
             shared.health.set_warning(Warning::Removal, refusal.as_ref().map(describe_refusal));
             match own.zip(listed) {
@@ -155,7 +157,7 @@ impl Maintenance<'_> {
         let store = self.shared.read(Consistency::Serializable, Store::clone).await;
         let store = store.ok_or_else(|| io::Error::other("the store is not available"))?;
         let now_ms = self.shared.clock.steady_ms();
-        // Only the entries prove to which chain a full backup belongs, so they come first.
+        // Wait for the preceding entries to be uploaded: only they prove which chain the full backup belongs to.
         let index = store.stats().applied_index.0;
         let is_shipped = || locked(&current.shipped).index >= index;
         let is_replaced = || self.shared.current().is_none_or(|now| !Arc::ptr_eq(&now, current));
@@ -185,7 +187,7 @@ fn describe_refusal(error: &io::Error) -> String {
     )
 }
 
-/// Like [`full::due`], but reads the newest full backup, whose leader may have stopped before verifying it.
+/// Like [`full::due`], but also verifies the latest full backup, in case its uploader stopped before doing so.
 fn checked_due(
     target: &dyn Target,
     checks: &mut IntegrityCache,

@@ -12,8 +12,8 @@
 //! * Restore: [`source`] lists a target, [`selection`] chooses the chain, [`timeline`] maps a time to a log index, and
 //!   [`replay`] rebuilds the store. [`undo`] compares two restore points, and [`report`] lists what can be restored.
 //!
-//! Invariant (chain): the entries of a chain were written without a gap. So a gap means that an object is missing.
-//! A leader continues a chain only if its own journal has the last entries of that chain. Otherwise it starts a new one.
+//! Invariant (chain): a chain's entries are written contiguously, so a gap means that an object is missing. A leader
+//! extends a chain only if its journal contains that chain's last entries, and otherwise starts a new chain.
 //!
 //! Invariant (own directory): from cluster version 5 on, only one process writes to a directory. So two clusters with the same
 //! id, such as a cluster and a copy of its disks, never mix their entries.

@@ -1,5 +1,5 @@
-//! Background checks of the continuous backup, which run on every node. They detect backup lag, clock skew against the
-//! target, and an older cluster's backup that suggests that this cluster has lost its data.
+//! Background checks of the continuous backup, which run on every node. They detect backup lag and clock skew against the
+//! target. They also look for an older cluster's backup, a sign that this cluster may have lost its data.
 
 use std::io;
 use std::path::Path;
@@ -41,7 +41,7 @@ const BEHIND_SINCE: &str = crate::node::data_dir::SmallFile::BackupBehindSince.n
 struct MonitorState {
     /// The newest object of the cluster.
     newest: Option<Object>,
-    /// The last applied entry at the previous check. A working leader has stored it since.
+    /// The applied index at the previous check. A healthy leader will have uploaded it by now.
     applied: u64,
     was_skewed: bool,
     compared_at: Option<Instant>,
@@ -62,7 +62,7 @@ pub(super) async fn run(shared: &Arc<Shared>) {
         }
         let is_usual = result.is_ok() && (shared.clock.is_confirmed() || shared.clock.is_skewed());
         pause = if is_usual { CHECK_INTERVAL } else { FAILURE_BACKOFF };
-        // The shipper of a leader reports the same errors sooner.
+        // Skip errors on the leader, where the shipper reports them sooner.
         shared
             .health
             .record(Work::Check, result.err().filter(|_| !is_leading).map(|error| error.to_string()));
@@ -76,7 +76,7 @@ async fn check(shared: &Arc<Shared>, known: &mut MonitorState, is_leading: bool)
     let compares =
         known.compared_at.is_none_or(|time| time.elapsed() >= CLOCK_INTERVAL) || !shared.clock.is_confirmed();
     let applied = shared.journal.last();
-    // At startup, the log can be days ahead of the applied entries.
+    // Use the log's last index, because at startup the applied index can be days behind it.
     let status = timeout(STATUS_TIMEOUT, shared.node.status()).await.ok().flatten();
     let log_end = status.map_or(applied, |status| status.raft.last.index.0);
     let mut next = known.clone();
@@ -108,7 +108,7 @@ impl MonitorState {
     fn find_newest(&mut self, target: &dyn Target, cluster: &str, log_end: u64) -> io::Result<()> {
         if let Some(known) = self.newest.take() {
             self.newest = tail::follow(target, cluster, &known)?;
-            // A leader that is slow but makes progress needs no search.
+            // Skip the full search as long as the leader is making progress, however slowly.
             let is_followed = |newest: &Object| newest.end.index >= self.applied.min(known.end.index + 1);
             if self.newest.as_ref().is_some_and(is_followed) {
                 return Ok(());
@@ -116,7 +116,7 @@ impl MonitorState {
         }
         let directories = tail::directories(target, cluster)?;
         self.was_skewed = was_skewed(directories.last());
-        // A node that joins has nothing to compare until it gets the data.
+        // A joining node's log is empty, so there is nothing to compare yet.
         if log_end > 0 {
             self.newest = tail::search(target, &directories, log_end, self.applied)?;
         }
@@ -131,7 +131,7 @@ fn inherit_lag(shared: &Shared, stored: Moment) {
     }
 }
 
-/// Lets each new leader look for a [`predecessor`], and look again until there is none.
+/// On becoming leader, checks for a [`predecessor`], and rechecks periodically until it is gone.
 pub(super) async fn watch_predecessor(shared: &Arc<Shared>) {
     while shared.wait(Duration::MAX, || shared.leadership().is_some()).await {
         let Some(leadership) = shared.leadership() else { continue };
@@ -139,7 +139,7 @@ pub(super) async fn watch_predecessor(shared: &Arc<Shared>) {
         if let Some(stats) = shared.read(Consistency::Serializable, Store::stats).await {
             let cluster = leadership.cluster.clone();
             let job = move |_: &Shared, writer: Writer<'_>| predecessor(writer.target, &cluster, &stats);
-            // The shipper reports a target that fails.
+            // Ignore target errors, which the shipper reports.
             if let Ok(warning) = shared.with_target(job).await {
                 if warning.is_none() {
                     pause = Duration::MAX;
@@ -154,9 +154,10 @@ pub(super) async fn watch_predecessor(shared: &Arc<Shared>) {
     }
 }
 
-/// Describes an older cluster with more data, if this one has started empty. That happens if all data directories were lost.
+/// Returns a warning if this cluster started empty and the target holds an older cluster with more data, as happens when
+/// all data directories are lost.
 fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<Option<String>> {
-    // A restore and a recovery advance the index.
+    // Restore and recovery both skip the log index ahead, so a low index means that the cluster started empty.
     if stats.applied_index.0 >= MIN_SKIPPED {
         return Ok(None);
     }
@@ -208,7 +209,7 @@ async fn track_lag(
     let inherited = read.await.ok().and_then(Result::ok);
     let mut is_recorded = inherited.is_some();
     if let Some((since_ms, index)) = inherited {
-        // The first check shows whether another leader has stored that entry meanwhile.
+        // Give the first check time to find out whether another leader has uploaded that entry since.
         sleep(SAMPLE_INTERVAL).await;
         health.inherit(Duration::from_millis(now_ms().saturating_sub(since_ms)), index);
     }
@@ -228,7 +229,7 @@ async fn track_lag(
     }
 }
 
-/// Returns when the lag began, and a log index that the target lacked.
+/// Returns when the lag began, and a log index that was not yet backed up.
 fn read_time(fs: &impl Fs, path: &Path) -> io::Result<(u64, u64)> {
     let mut numbers = [[0; 8]; 2];
     fs.open(path, false)?.read_exact_at(numbers.as_flattened_mut(), 0)?;
@@ -261,7 +262,7 @@ mod tests {
         };
         assert_eq!(run_node_for(MAX_LAG_TIME / 2).await.problem, None);
         let lagging = run_node_for(MAX_LAG_TIME + SAMPLE_INTERVAL).await;
-        assert!(lagging.problem.unwrap().contains("it writes to another place"));
+        assert!(lagging.problem.unwrap().contains("it is backing up to a different location"));
         let restarted = run_node_for(2 * SAMPLE_INTERVAL).await;
         assert!(restarted.problem.is_some() && restarted.lag > lagging.lag);
     }

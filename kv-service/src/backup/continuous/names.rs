@@ -36,7 +36,7 @@ pub(super) struct Object {
     /// The path in the target.
     pub(super) key: String,
     pub(super) kind: Kind,
-    /// The last index, revision and time. If the time was unknown, it repeats the previous object's.
+    /// The object's last index, revision and time. If the time was unknown, the previous object's time is used.
     pub(super) end: Moment,
     pub(super) bytes: u64,
 }
@@ -45,7 +45,7 @@ pub(super) fn is_cluster_id(name: &str) -> bool {
     u128::from_str_radix(name, 16).is_ok()
 }
 
-/// Indexes and revisions stay far below this bound, and sums of two do not overflow.
+/// Parses a number up to `i64::MAX`, so that adding two cannot overflow. Real indexes and revisions are far smaller.
 fn number(text: &str) -> Option<u64> {
     text.parse::<i64>().ok().and_then(|number| u64::try_from(number).ok())
 }
@@ -61,7 +61,7 @@ impl Object {
         Self { key, kind, end, bytes }
     }
 
-    /// Accepts only the names that [`new`](Self::new) gives, so that the retention removes no other file.
+    /// Accepts only names that [`new`](Self::new) generates, so that retention never deletes unrelated files.
     pub(super) fn parse(key: &str, bytes: u64) -> Option<Self> {
         let (directory, name) = key.rsplit_once('/')?;
         let (kind, name) = match name.rsplit_once('.')? {
@@ -105,7 +105,7 @@ impl Object {
         self.key.rsplit_once('/').map_or("", |(directory, _)| directory)
     }
 
-    /// Whether a restore by time can rely on its time. In format 2, a full backup can repeat an older one.
+    /// Whether the timestamp is reliable for point-in-time restore. A format 2 full backup may reuse an older timestamp.
     pub(super) fn has_time(&self) -> bool {
         !self.is_full() || self.has_format_1()
     }
@@ -128,7 +128,7 @@ pub(super) struct Directory {
     pub(super) is_skewed: bool,
 }
 
-/// The directory that this one continues, and where it ended at the time.
+/// A link to the preceding directory in the chain, with its last index and time when the link was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Parent {
     pub(super) id: String,

@@ -42,14 +42,14 @@ impl Goal {
 /// Why a replay has not reached its goal.
 #[derive(Debug, Default)]
 pub(super) struct ReplayFailure {
-    /// The objects that are missing or corrupt. Empty if the chain does not have the goal.
+    /// The missing or corrupt objects. Empty if the goal is simply outside the chain.
     pub(super) problems: Vec<String>,
     /// The latest restore point before the goal.
     pub(super) newest: Option<Moment>,
 }
 
-/// Reads the objects of a target. An `io::Error` of its methods means that the target is not available or that memory is
-/// short, and says nothing about the backup.
+/// Reads objects from a target. Its methods return `io::Error` if the target is unavailable or memory runs low, which
+/// does not imply that the backup is bad.
 pub(super) struct Reader<'a> {
     pub(super) location: &'a Location,
     pub(super) target: &'a dyn Target,
@@ -63,7 +63,7 @@ pub(super) struct Reader<'a> {
 pub(super) struct Replayed {
     pub(super) store: Store,
     pub(super) moment: Moment,
-    /// Unusable objects that the replay has met.
+    /// Unusable objects encountered during the replay.
     pub(super) problems: Vec<String>,
 }
 
@@ -95,7 +95,7 @@ impl Reader<'_> {
                     continue;
                 }
             };
-            // The older full backups need the same entries.
+            // If the replay fails, do not try older full backups: they would need the same entries.
             return Ok(match self.replay(chain, &mut replayed, goal, &mut ())? {
                 true => Ok(replayed),
                 false => Err(ReplayFailure { problems: replayed.problems, newest: Some(replayed.moment) }),
@@ -126,7 +126,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Returns the store in a full backup, or its problem.
+    /// Loads a full backup. The inner error explains why the object is unusable.
     pub(super) fn load(&self, chain: &Chain, full: &Object) -> io::Result<Result<Store, String>> {
         let next = chain.fulls().map(|other| other.end.index).find(|index| *index > full.end.index);
         let entries = chain.entries_between(full.end.index + 1, next.unwrap_or(u64::MAX));
@@ -145,7 +145,7 @@ impl Reader<'_> {
                 Err(ReadError::Damaged(reason)) => Err(damaged(&reason)),
                 Err(ReadError::Newer(format)) => Err(io::Error::new(
                     ErrorKind::Unsupported,
-                    format!("unsupported format {format}: upgrade this program"),
+                    format!("unsupported format {format}: upgrade kvd"),
                 )),
             }
         };
@@ -155,7 +155,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Replays as far towards the goal as the state hashes verify, and returns whether the goal was reached.
+    /// Replays entries towards the goal, verifying state hashes along the way. Returns whether the goal was reached.
     pub(super) fn replay(
         &self,
         chain: &Chain,
@@ -171,7 +171,7 @@ impl Reader<'_> {
             if plan.is_empty() {
                 break;
             }
-            // Prefetched objects take at most a quarter of the memory that is left, so that the store can grow.
+            // Limit prefetching to a quarter of the remaining memory, so that the store can still grow.
             let affordable = self.allowance.reserve(plan[0].bytes)? / 4;
             while plan[1..].iter().map(|object| object.bytes).sum::<u64>() > affordable {
                 plan.pop();
@@ -185,7 +185,7 @@ impl Reader<'_> {
                 match applied {
                     Ok(true) => return Ok(true),
                     Ok(false) => {}
-                    // The object of another leader may have the same entries.
+                    // Plan again without this object: another leader may have uploaded the same entries.
                     Err(error) => {
                         replayed.problems.push(self.problem(object, &error)?);
                         break;
@@ -216,8 +216,8 @@ impl Reader<'_> {
     }
 }
 
-/// Returns the next objects after the entry `applied`. Of several with the same entry, the shortest comes first, because a
-/// leader of release 0.1.3 stores old entries again without their times.
+/// Returns the next objects to replay after index `applied`. Where objects overlap, prefers the one that ends first,
+/// because a 0.1.3 leader re-uploads old entries without their timestamps.
 fn plan<'a>(
     chain: &'a Chain,
     applied: u64,
@@ -247,7 +247,8 @@ fn plan<'a>(
 
 /// Applies an object, and returns whether the goal is inside it. After an error, `replayed` is unchanged.
 ///
-/// Only the end of an object has a state hash. So all entries are applied to a copy first, even if the goal is earlier.
+/// The state hash can only be verified at the end of an object, so all entries are first applied to a copy, even if the
+/// goal is earlier.
 fn advance(
     replayed: &mut Replayed,
     object: &Object,
@@ -265,7 +266,7 @@ fn advance(
         let dates: Vec<_> = new.map(|entry| entries.dates.of(record, &entry)).collect();
         for (date, revision) in dates.into_iter().zip(apply(&mut store, &record.block, u64::MAX)?) {
             moment.index += 1;
-            // The reply to a repeated request has the revision of the first one.
+            // Take the maximum, because the reply to a retried request carries the original, older revision.
             moment.revision = moment.revision.max(revision);
             moment.time_ms = date.time_ms().unwrap_or(moment.time_ms);
             if goal.locate(moment).is_le() {
@@ -299,7 +300,7 @@ fn apply_through(
             apply(store, block, last)?;
             continue;
         }
-        // A later entry of the block can remove the history of an earlier one.
+        // Apply one entry at a time, because a later entry may compact history that the observer needs.
         for index in block.first_index().0..=block.last_index().0.min(last) {
             let before = store.stats().revision;
             apply(store, block, index)?;

@@ -17,7 +17,7 @@ use super::selection::{self, RestorePoint, SILENCE_MS};
 use crate::config::time::{Time, shown};
 use crate::store::journal::Moment;
 
-/// Without `--max-age`, a chain may lack its first full backup for this long.
+/// How long a new chain may go without its first full backup, unless `--max-age` is given.
 const MAX_FIRST_FULL: Duration = Duration::from_secs(3600);
 
 /// How much of a target a report reads.
@@ -40,8 +40,8 @@ pub struct Findings {
     pub is_intact: bool,
     /// Whether the latest restore point is within the maximum age, if one was given.
     pub is_recent: bool,
-    /// Whether a check has failed, but only in ways that a healthy backup can cause: its first full backup may be in
-    /// progress, or its format does not record that the cluster is idle.
+    /// Whether all failed checks could be false alarms: the first full backup may still be in progress, or the cluster
+    /// may be idle and use a backup format that does not record idle periods.
     pub(crate) is_inconclusive: bool,
 }
 
@@ -69,7 +69,7 @@ impl Observer for Survey {
 }
 
 impl Survey {
-    /// `all` has each chain in the target.
+    /// Determines what can be restored from `chain`. `all` lists every chain in the target.
     pub(super) fn of(
         reader: &Reader<'_>,
         chain: &Chain,
@@ -82,7 +82,7 @@ impl Survey {
         let mut until = chain.end().index;
         let mut has_later = false;
         for full in chain.fulls().rev() {
-            // Retention keeps objects shared with another chain but deletes those after them, so this gap is expected.
+            // A gap right after a fork is expected: retention keeps the shared objects but deletes later ones.
             let reach = chain.reach(full.end.index);
             let is_base = |object: &Object| object.end.index >= until;
             if has_later
@@ -98,7 +98,7 @@ impl Survey {
                 Listing::Names => Some(survey.follow_names(reader, chain, full, until)),
                 Listing::Contents => survey.replay(reader, chain, full, until)?,
             };
-            // Retention deletes a full backup before its entries, so this range expired after the listing.
+            // If the full backup is gone too, retention (which deletes it first) expired this range after we listed it.
             if has_later && survey.problems.len() > known_problems && !reader.target.exists(&full.key)? {
                 survey.problems.truncate(known_problems);
                 continue;
@@ -167,7 +167,7 @@ pub(super) fn report(
             && !is_left_over(chain, chains)
         {
             survey.problems.push(problem);
-            // While a young chain grows, its leader is working on the full backup.
+            // If the chain is new and still growing, assume that its first full backup is in progress.
             let began_ms = chain.objects.first().map_or(now_ms, |first| first.end.time_ms);
             has_proof |= chain.end().time_ms.abs_diff(now_ms) > SILENCE_MS
                 || Duration::from_millis(now_ms.saturating_sub(began_ms)) > max_age.unwrap_or(MAX_FIRST_FULL);
@@ -212,15 +212,16 @@ pub(super) fn report(
     Ok(findings)
 }
 
-/// Whether a later chain has replaced this one, which has no full backup. A leader that stops before its first full
-/// backup leaves such entries, and so does the retention while it removes a chain.
+/// Whether `chain`, which has no full backup, was superseded by a later chain. This happens when a leader stops before
+/// its first full backup, or while retention is deleting a chain.
 fn is_left_over(chain: &Chain, all: &[Chain]) -> bool {
     let replaces =
         |later: &Chain| later.directory.cluster == chain.directory.cluster && later.end() > chain.end();
     !chain.is_flagged && all.iter().filter(|later| later.fulls().next().is_some()).any(replaces)
 }
 
-/// The fresh backup of a copy must not hide that the backup of the original has stopped.
+/// Whether `--max-age` applies to `chain`. It applies to the newest chain and any that compete with it, so that a clone's
+/// fresh backup cannot mask a stalled backup of the original.
 fn must_be_recent(chain: &Chain, all: &[Chain], now_ms: u64) -> bool {
     let Some(newest) = all.iter().max_by_key(|chain| chain.end().time_ms.min(now_ms)) else { return false };
     chain.path == newest.path || selection::competes(chain, newest, all, RestorePoint::Time(now_ms), now_ms)

@@ -1,11 +1,11 @@
 //! Deletes the backup objects that no restore point within `--backup-retention` needs.
 //!
-//! The *base* of a chain is its newest full backup from before the retention period. Only objects from before a base
-//! are removed, and only after the base was read back. So the newest intact full backup, and all entries after it, stay
-//! until a newer one replaces them.
+//! A chain's *base* is its newest full backup taken before the retention period. Only objects older than the base are
+//! deleted, and only after the base has been verified. The newest intact full backup and all later entries are therefore
+//! always kept.
 //!
-//! Invariant (elapsed time): the age of a full backup is measured in cluster time, a replicated monotonic clock. It
-//! stops while there is no leader, so the objects can stay longer than the retention, but never shorter.
+//! Invariant (elapsed time): a full backup's age is measured in cluster time, a replicated monotonic clock. That clock
+//! pauses while there is no leader, so objects may expire late, but never early.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,7 +19,7 @@ use super::shared::{Leadership, Shared};
 use super::target::Target;
 use crate::store::stamps_of;
 
-/// The start of the retention period in cluster time, in microseconds. `None` if the cluster is younger.
+/// The start of the retention period, in microseconds of cluster time. `None` if the cluster has not run that long.
 pub(super) fn cutoff(shared: &Shared, leadership: &Leadership) -> Option<u64> {
     let retention = u64::try_from(shared.settings.retention.as_micros()).ok()?;
     shared.cluster_clock.micros(leadership.term).checked_sub(retention)
@@ -58,8 +58,8 @@ pub(super) fn apply(
     }
     let mut expired: Vec<_> =
         catalog.objects().filter(|object| !needed.contains(&object.key.as_str())).collect();
-    // Full backups go first, and entries from the oldest on. So an interrupted removal leaves no full backup whose entries
-    // are missing.
+    // Delete full backups first, then entries from oldest to newest, so that an interruption never leaves a full backup
+    // without its entries.
     expired.sort_by_key(|object| (!object.is_full(), object.end.index));
     for group in expired.chunk_by(|a, b| a.is_full() == b.is_full()) {
         target.remove(&group.iter().map(|object| object.key.as_str()).collect::<Vec<_>>())?;
@@ -97,7 +97,8 @@ fn shared_base<'a>(other: &'a Chain, own: &Chain) -> Option<&'a Object> {
     other.fulls().rev().find(|full| own.fulls().any(|same| same.key == full.key))
 }
 
-/// The entry at the base stays, because the next leader may compare it with its own.
+/// Adds the objects from `base` onwards to `needed`. This includes the entry at the base's own index, which the next
+/// leader may compare with its log.
 fn keep<'a>(needed: &mut BTreeSet<&'a str>, chain: &'a Chain, base: Option<&Object>) {
     let kept =
         chain.objects.iter().filter(|object| base.is_none_or(|base| object.end.index >= base.end.index));

@@ -1,7 +1,7 @@
 //! Decides which backup chains a restore request could refer to. If several qualify, the operator must choose.
 //!
-//! A target holds one chain per cluster, another after each gap in a backup, and one per disk clone that has run.
-//! Chains that only gaps separate form a *lineage*. A *drill* is a test restore that runs beside production.
+//! A target holds one chain per cluster, plus one for each gap in a backup and one for each clone started from copied
+//! disks. Chains separated only by gaps form a *lineage*. A *drill* is a test restore that runs alongside production.
 //!
 //! Invariant (no silent choice): a chain is ruled out only if the object names prove that the operator cannot mean it.
 //!
@@ -21,13 +21,13 @@ use super::names::{Directory, INTERVAL, Object};
 use crate::store::MIN_SKIPPED;
 use crate::store::wall_clock::TOLERANCE_MS;
 
-/// A running leader stores an object within this time.
+/// The longest expected interval between uploads from a running leader.
 pub(super) const SILENCE_MS: u64 = INTERVAL.as_millis() as u64 + TOLERANCE_MS;
 
 /// A chain that ended this long before the requested time is no longer a candidate.
 const FORGOTTEN_MS: u64 = 3 * 24 * 3_600_000;
 
-/// A cluster takes its first full backup within this time of starting to back up.
+/// The assumed maximum delay between the start of a cluster's backup and its first full backup.
 const FIRST_FULL_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub(super) fn begins_next(all: &[Chain], wanted: RestorePoint) -> Option<&Chain>
     all.iter().filter(|chain| first_ms(chain) > time_ms).min_by_key(first_ms)
 }
 
-/// Whether `other` follows `chain` after a gap, or comes before it.
+/// Whether the two chains belong to the same cluster and are separated only by a gap, in either order.
 pub(super) fn is_same_lineage(chain: &Chain, other: &Chain) -> bool {
     let is_in_order = (chain.end() < other.end()) == (chain.end().time_ms <= other.end().time_ms);
     chain.directory.cluster == other.directory.cluster && !chain.overlaps(other) && is_in_order
@@ -68,12 +68,12 @@ pub(super) fn is_in_lineage(chain: &Chain, other: &Chain) -> bool {
     chain.path == other.path || is_same_lineage(chain, other)
 }
 
-/// Whether only gaps separate these chains, which come in ascending order.
+/// Whether the chains, given in ascending order, form a single lineage.
 pub(super) fn is_one_lineage<'a>(chains: impl Iterator<Item = &'a Chain> + Clone) -> bool {
     chains.clone().zip(chains.skip(1)).all(|(chain, next)| is_same_lineage(chain, next))
 }
 
-/// Whether the operator may mean `other`, although only `chosen` covers the restore point. `all` has both.
+/// Whether the operator could mean `other`, even though only `chosen` covers the restore point. `all` includes both.
 pub(super) fn competes(
     other: &Chain,
     chosen: &Chain,
@@ -89,17 +89,18 @@ pub(super) fn competes(
             other.end().time_ms > chosen.end().time_ms
                 || periods.is_some_and(|(other, chosen)| other.has_outlived(chosen))
         }
-        // Without marks, a parent that is quiet during a drill looks like one that was lost.
+        // Without marks (idle heartbeats), a cluster that is idle during a drill cannot be told from a dead one.
         RestorePoint::Newest => !(has_marks(all, other) && supersedes(chosen, other, all, now_ms)),
         RestorePoint::Time(_) if supersedes(chosen, other, all, now_ms) => false,
-        // The other copy has passed this revision in a gap.
+        // The other clone may have reached this revision during a gap in its backup.
         RestorePoint::Revision(revision) if is_same_cluster => {
             (other.is_flagged || chosen.is_flagged)
                 && revision < other.start().revision
                 && !is_same_lineage(other, chosen)
                 && other.last_shared(chosen).is_none()
         }
-        // The other cluster had this revision before its retention, or in a gap. A restore skips more revisions.
+        // The other cluster may have had this revision in a gap or an expired part of its backup. Revisions at least
+        // `MIN_SKIPPED` before its start are ruled out, because a restore skips that many.
         RestorePoint::Revision(revision) => {
             let first = of_cluster(all, other).map(Chain::start).min().unwrap_or_default();
             let has_lost_start = first.time_ms > other.directory.cluster_since_ms() + FIRST_FULL_MS;
@@ -114,11 +115,11 @@ pub(super) fn competes(
     }
 }
 
-/// Whether the cluster of `child` has replaced that of `parent`, through a restore or a recovery.
+/// Whether `child`'s cluster replaced `parent`'s cluster through a restore or recovery.
 ///
-/// No object names the parent cluster, but the numbers record the descent: a child skips at least [`MIN_SKIPPED`] log
-/// indexes, and starts after all revisions of its parent. A cluster that has started empty does neither. The times only
-/// show whether the parent has lived on, so a clock that is known to be wrong rules the replacement out.
+/// The parent cluster is not recorded, so it is inferred: unlike a cluster that started empty, a child skips at least
+/// [`MIN_SKIPPED`] log indexes and starts above its parent's last revision. Timestamps are used only to check that the
+/// parent stopped before the child began. If a clock is known to be wrong, this returns false.
 fn supersedes(child: &Chain, parent: &Chain, all: &[Chain], now_ms: u64) -> bool {
     let first = |chain| of_cluster(all, chain).map(Chain::start).min().unwrap_or_default();
     let start = first(child);
@@ -145,11 +146,11 @@ fn of_cluster<'a>(all: &'a [Chain], one: &'a Chain) -> impl Iterator<Item = &'a 
 struct ActivePeriod {
     first_ms: u64,
     last_ms: u64,
-    /// A cluster without marks leaves no trace while it is quiet.
+    /// False if the cluster writes no marks, because it may then have been running idle after `last_ms`.
     is_end_certain: bool,
-    /// Of two copies of one cluster, neither is known to be the original.
+    /// False when comparing two clones of one cluster, because either could be the original.
     is_age_certain: bool,
-    /// A chain that begins after a gap has also run before its first object.
+    /// Whether the chain may follow a gap, in which case the cluster was already running before `first_ms`.
     may_follow_gap: bool,
     /// Whether another clone's leader flagged the chain as diverged.
     is_flagged: bool,
@@ -173,11 +174,11 @@ impl ActivePeriod {
         }
         let shared: BTreeSet<_> = rival.objects.iter().map(|object| &object.key).collect();
         let own = || chain.objects.iter().filter(|object| !shared.contains(&object.key));
-        // The retention removes the first objects of a directory, but its name still shows when it has begun.
+        // Retention may have deleted the earliest objects, so also use the creation time in the directory name.
         let directory = own().next()?.directory();
         let is_own_directory = rival.objects.iter().all(|object| object.directory() != directory);
         let created_ms = is_own_directory.then(|| Directory::parse(directory).created_ms);
-        // After a gap, the names do not show which of two copies has continued.
+        // Include later chains too, because object names do not show which clone continued after a gap.
         let may_continue = |later: &&Chain| {
             later.end() > chain.end() && is_same_lineage(chain, later) && !is_same_lineage(chain, rival)
         };
@@ -185,7 +186,7 @@ impl ActivePeriod {
         Some(Self {
             first_ms: own().filter_map(|object| time_of(object)).chain(created_ms).min()?,
             last_ms: own().chain(sequels).filter_map(|object| time_of(object)).max()?,
-            // A later chain of the same cluster is far more often a gap than a copy.
+            // A later chain from the same cluster is much more likely to result from a gap than from a clone.
             is_end_certain: true,
             is_age_certain: false,
             may_follow_gap: own().count() == chain.objects.len(),

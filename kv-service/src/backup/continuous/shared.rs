@@ -45,17 +45,17 @@ pub(super) struct Shared {
     pub(super) seed: AtomicU64,
     pub(super) is_stopping: watch::Sender<bool>,
     pub(super) current: Mutex<Option<Arc<ActiveChain>>>,
-    /// The mark that a stopping leader has taken while it still had its quorum.
+    /// The final mark (idle heartbeat), taken during shutdown while the leader still had a quorum.
     pub(super) last_mark: Mutex<Option<Mark>>,
 }
 
-/// The chain that this leader extends. The shipper replaces this value when it takes another position.
+/// The chain that this leader is extending. The shipper replaces it whenever it resets its upload position.
 #[derive(Default)]
 pub(super) struct ActiveChain {
     pub(super) shipped: Mutex<Shipped>,
     /// Whether the end of the chain can be restored from a full backup.
     pub(super) has_full: AtomicBool,
-    /// Whether the keeper waits for the entries up to a new full backup.
+    /// Whether the keeper is waiting for entries to be uploaded so that it can store a full backup.
     pub(super) is_awaited: AtomicBool,
 }
 
@@ -65,18 +65,18 @@ pub(super) struct Shipped {
     pub(super) directory: String,
     pub(super) index: u64,
     pub(super) time_ms: u64,
-    /// The size of the entries that were stored at this position.
+    /// Bytes of entries uploaded since the upload position was last reset.
     pub(super) bytes: u64,
 }
 
-/// The term in which this node leads, and the directory of its cluster.
+/// This node's term as leader, and its cluster's directory in the target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Leadership {
     pub(super) term: Term,
     pub(super) cluster: String,
 }
 
-/// No code panics while it holds one of these locks.
+/// Locks the mutex, ignoring poisoning: no code panics while holding these locks.
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -113,7 +113,7 @@ impl Shared {
         locked(&self.current).clone()
     }
 
-    /// Returns `None` if the node does not answer, for example because it no longer leads.
+    /// Reads from the store. Returns `None` on timeout or failure, for example after losing leadership.
     pub(super) async fn read<R: Send + 'static>(
         &self,
         consistency: Consistency,
@@ -145,7 +145,7 @@ impl Shared {
         spawn_blocking(run).await?
     }
 
-    /// Compares the clock of the node with that of the target. `was_skewed` comes from [`was_skewed`].
+    /// Checks for clock skew between this node and the target. `was_skewed` comes from [`was_skewed`].
     pub(super) fn compare_clocks(&self, target: &dyn Target, was_skewed: bool) -> io::Result<()> {
         let before = self.clock.unchecked_ms();
         let theirs = target.now_ms()?;

@@ -34,7 +34,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     let mut is_running = true;
     while is_running {
         is_running = shared.wait(Duration::MAX, || shared.leadership().is_some()).await;
-        // A node can stop before this loop has seen its term begin.
+        // Even during shutdown, upload once for a term that this loop has not handled yet.
         let is_due = |leadership: &Leadership| is_running || last_term != Some(leadership.term);
         let Some(leadership) = shared.leadership().filter(is_due) else { continue };
         last_term = Some(leadership.term);
@@ -51,12 +51,12 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Returns a mark if no entry is in progress, and a quorum confirms that no other node has led since. `[Ongaro §6.4]`
+/// Returns a mark if the whole log is applied and a quorum confirms that this node is still the leader. `[Ongaro §6.4]`
 pub(super) async fn take_mark(shared: &Shared, leadership: &Leadership) -> Option<Mark> {
     let index = shared.journal.last();
     let time_ms = shared.clock.now_ms()?;
     let cluster_ms = shared.cluster_clock.micros(leadership.term) / 1000;
-    // Each entry after the confirmation then has a later time than the mark.
+    // Sleep so that any entry proposed after the quorum check has a later timestamp than the mark.
     sleep(Duration::from_millis(2)).await;
     let look = |store: &Store| (store.stats().revision, store.cluster_version());
     let (revision, cluster_version) = shared.read(Consistency::Linearizable, look).await?;
@@ -72,14 +72,14 @@ struct Shipper<'a> {
     leadership: Leadership,
     position: Option<Position>,
     current: Arc<ActiveChain>,
-    /// While the target refuses entries: when the leader tries a full backup.
+    /// When to fall back to a new full backup. Set only while uploads are failing.
     rescue_at: Option<Instant>,
-    /// When the leader stores all its entries. Before that time, it stores only full segments.
+    /// When to next upload all pending entries. Until then, only full segments are uploaded.
     due_at: Instant,
 }
 
 impl Shipper<'_> {
-    /// Stores entries until the leadership ends, and then those that this node has applied by that time.
+    /// Uploads entries until leadership ends, then flushes the remaining applied entries.
     async fn lead(&mut self) {
         let shared = self.shared;
         shared.health.set_leading(true);
@@ -117,7 +117,7 @@ impl Shipper<'_> {
             if self.rescue().await.is_ok() {
                 result = self.try_round().await;
             }
-            // Failed attempts take at most a quarter of the time, because each can encode the whole store.
+            // Each attempt may encode the whole store, so back off enough to spend at most 25% of the time on retries.
             self.rescue_at = Some(Instant::now() + RESCUE_AFTER.max(3 * began.elapsed()));
         }
         self.shared.health.record(Work::Entries, result.as_ref().err().map(ToString::to_string));
@@ -213,8 +213,9 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// Starts a new chain with a full backup, for a target that has no space for the entries. The newest state matters
-    /// more than the restore points before it, and the retention frees space only after a newer full backup.
+    /// Starts a new chain with a full backup when the target has no space for more entries. This leaves a gap, but the
+    /// latest state matters more than earlier restore points, and retention cannot free space without a newer full
+    /// backup.
     async fn rescue(&mut self) -> io::Result<()> {
         let catalog = self.list().await?;
         let Some(mut old) = self.position.clone() else { return Ok(()) };
@@ -291,7 +292,7 @@ fn discard_start(writer: Writer<'_>, position: &Position) -> io::Result<()> {
 
 fn report_gap(revision: u64) {
     tracing::warn!(
-        "this node cannot continue the backup after revision {revision}, so it starts with a new full backup; the \
+        "this node cannot continue the backup after revision {revision}, so it is taking a new full backup; the \
          revisions in between cannot be restored"
     );
 }

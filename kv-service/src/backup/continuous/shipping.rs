@@ -27,11 +27,11 @@ pub(super) struct Position {
     directory: Directory,
     /// The path of the directory.
     pub(super) path: String,
-    /// Whether this position has created the directory.
+    /// Whether the directory was created through this cursor, rather than inherited.
     is_own: bool,
     /// The last object with entries, or `None` at the start of a chain.
     last: Option<Object>,
-    /// The index of the first entry that the target lacks.
+    /// The index of the next entry to upload.
     pub(super) next: u64,
     /// The time of the last object.
     pub(super) time_ms: u64,
@@ -74,7 +74,7 @@ pub(super) fn journal_continues(
 ) -> io::Result<bool> {
     let Some(last) = chain.entries().next_back() else { return Ok(false) };
     match journal.hash_before(last.end.index + 1) {
-        // The journal starts after a snapshot of that entry.
+        // The journal starts right after a snapshot at that index, so compare state hashes instead of entries.
         Some(hash) => match entries::load(target, last) {
             Err(error) if entries::is_unusable(&error) => Ok(false),
             stored => Ok(stored?.hash == hash),
@@ -86,8 +86,8 @@ pub(super) fn journal_continues(
 }
 
 impl Position {
-    /// Returns the end of a chain of the cluster that the journal continues. The journal must have every entry that was
-    /// committed when the catalog was listed.
+    /// Finds a chain that is a prefix of this node's log, and returns a cursor at its end. The journal must hold every
+    /// entry that was committed when the catalog was listed.
     pub(super) fn find(writer: Writer<'_>, cluster: &str, catalog: &Catalog) -> io::Result<Option<Self>> {
         for chain in catalog.ends().into_iter().rev() {
             let Some(last) = chain.entries().next_back() else { continue };
@@ -125,7 +125,7 @@ impl Position {
 
     /// Stores all entries through `index`, and then the mark.
     pub(super) fn ship(&mut self, writer: Writer<'_>, index: u64, mut mark: Option<Mark>) -> io::Result<u64> {
-        // Without this check, a leader would miss that its target was emptied.
+        // Check that the last upload still exists, to detect a target that has been wiped.
         if let Some(last) = &self.last
             && !writer.target.exists(&last.key)?
         {
@@ -187,7 +187,7 @@ impl Position {
             return self.clone();
         }
         let parent = Parent { id: self.directory.id.clone(), index: self.next - 1, time_ms: self.time_ms };
-        // The names of the directories ascend, whatever the clocks do.
+        // Keep directory names in ascending order even if a clock goes backwards.
         let created_ms = writer.clock.steady_ms().unwrap_or(self.time_ms).max(self.created_ms + 1);
         let directory = Directory {
             cluster: self.directory.cluster.clone(),

@@ -28,13 +28,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times to retry a report if the target changes during it.
 const MAX_RETRIES: usize = 3;
 
-/// The objects in the target of a continuous backup, or in the directory of one of its clusters.
+/// A listing of a continuous backup: either a whole target or one cluster's directory.
 pub struct ContinuousBackup {
     path: PathBuf,
     location: Location,
     target: Arc<dyn Target>,
     clock: SystemClock,
-    /// The directory that the operator has named, to choose one chain of a cluster.
+    /// The leader directory that the operator specified to select one of a cluster's chains.
     chosen: Option<String>,
     pub(super) chains: Vec<Chain>,
 }
@@ -136,7 +136,7 @@ impl ContinuousBackup {
         Self { clock, ..self }
     }
 
-    /// Lists the target again after some time.
+    /// Waits for `pause`, then lists the target again.
     pub(super) fn after(&self, pause: Duration) -> Result<Self, BackupError> {
         self.target.pause(pause);
         let target = Arc::clone(&self.target);
@@ -153,7 +153,7 @@ impl ContinuousBackup {
             settled.map(|object| object.key.clone()).collect()
         };
         let again = self.after(Duration::ZERO)?;
-        // The retention never removes the newest entry of a cluster.
+        // Retention never deletes a cluster's newest entry, so reject a new listing that ends earlier.
         let is_reached = |old: &Chain| {
             again.chains.iter().any(|new| {
                 new.directory.cluster == old.directory.cluster && new.end().index >= old.end().index
@@ -168,11 +168,11 @@ impl ContinuousBackup {
             return BackupError::Read { path: self.path.clone(), source: shortage.into() };
         }
         let text =
-            format!("{error}; this says nothing about the backup: make the target available and retry");
+            format!("{error}; the backup itself may be intact: make the target available and retry");
         BackupError::Read { path: self.path.clone(), source: io::Error::new(error.kind(), text) }
     }
 
-    /// Runs `read` with a reader that gives a line to `progress` every second.
+    /// Runs `read` with a reader that reports its progress once per second.
     pub(super) fn reading<T>(&self, progress: &dyn Fn(&str), read: impl FnOnce(&Reader<'_>) -> T) -> T {
         let total = Cell::new(0);
         let shown_at = Cell::new(None::<Instant>);
@@ -236,8 +236,8 @@ impl ContinuousBackup {
     /// Rebuilds the store as it was at a restore point. A restore of the result always advances the revision.
     ///
     /// # Errors
-    /// [`BackupError::Incomplete`] if an object is missing or corrupt, and [`BackupError::Options`] if the backup never
-    /// had the restore point, or several chains may have it.
+    /// [`BackupError::Incomplete`] if an object is missing or corrupt. [`BackupError::Options`] if the restore point is
+    /// outside the backup or could refer to several chains.
     pub fn read(&self, moment: &MomentArgs, progress: &dyn Fn(&str)) -> Result<Backup, BackupError> {
         self.read_for(moment, &RestoreOptions::default(), progress)
     }
@@ -245,7 +245,7 @@ impl ContinuousBackup {
     /// Like [`read`](Self::read), for a restore with these options.
     ///
     /// # Errors
-    /// Also fails if another member could get another result from the same options.
+    /// Also fails if the same options could restore different states on different members.
     pub fn read_for(
         &self,
         moment: &MomentArgs,
@@ -295,7 +295,8 @@ impl ContinuousBackup {
         Ok(backup)
     }
 
-    /// If it matters whether a chain still grows, waits until its leader must have stored another object.
+    /// If the result depends on whether a chain is still growing, waits until its next upload is due and lists the target
+    /// again.
     fn await_objects(
         &self,
         wanted: RestorePoint,
@@ -306,7 +307,7 @@ impl ContinuousBackup {
         let matters = |chain: &&Chain| match wanted {
             _ if is_shared => true,
             RestorePoint::Time(time_ms) => (chain.end().time_ms + 1..=now_ms).contains(&time_ms),
-            // The next mark of a parent can show that the newest cluster is only a drill.
+            // If an older cluster is still uploading, the newest cluster may be only a test restore.
             RestorePoint::Newest => {
                 self.chains.last().is_some_and(|last| last.directory.cluster != chain.directory.cluster)
             }
@@ -325,7 +326,8 @@ impl ContinuousBackup {
         self.after(Duration::from_millis(pause_ms)).map(Some)
     }
 
-    /// Refuses options whose result changes while the target grows. `earlier` is a list from before the last pause.
+    /// Rejects options that would give each member a different result because the backup is still growing. `earlier` is
+    /// the listing from before the wait in `await_objects`.
     fn check_stable(
         &self,
         earlier: &Self,
@@ -337,14 +339,14 @@ impl ContinuousBackup {
         let grows = |chain: &Chain| !earlier.chains.iter().any(|old| old.end() == chain.end());
         if options.bump_revision > 0 && self.chains.iter().any(grows) {
             return refused(format!(
-                "a cluster still writes to {}, so --bump-revision would give each member a different revision: remove \
+                "a cluster is still writing to {}, so --bump-revision would give each member a different revision: remove \
                  that flag and --mark-compacted, or stop the cluster",
                 self.location
             ));
         }
         if !matches!(wanted, RestorePoint::Time(_)) && moment.index == chain.end().index && grows(chain) {
             return refused(format!(
-                "the cluster still writes to {}, so each member could restore a different point in time: use --to-time \
+                "the cluster is still writing to {}, so each member could restore a different point in time: use --to-time \
                  {} on all members, or stop the cluster",
                 self.location,
                 Time(moment.time_ms)
@@ -379,7 +381,8 @@ impl ContinuousBackup {
         {
             return Err(self.ambiguous(&meant));
         }
-        // Two copies of a cluster share their first restore points, and the two sides of a gap can share a revision.
+        // Several candidates may restore to the same state: clones share their early history, and the same revision can
+        // appear on both sides of a gap.
         let mut found: Option<Selected<'_>> = None;
         let mut failure = None;
         for &chain in candidates.iter().rev() {
@@ -468,7 +471,8 @@ impl ContinuousBackup {
             .unwrap_or(root)
     }
 
-    /// If the path is the directory of one cluster, returns the objects of the whole target, as far as they can be listed.
+    /// If the path is a single cluster's directory, lists the whole enclosing target. Returns an empty catalog otherwise,
+    /// or on error.
     fn neighbours(&self) -> Catalog {
         let list = || {
             self.chains.iter().find(|chain| chain.directory.cluster.is_empty())?;
@@ -479,7 +483,7 @@ impl ContinuousBackup {
         list().unwrap_or_default()
     }
 
-    /// Lists chains with the shortest paths that select them.
+    /// Formats the chains for a message, each with the shortest path that selects it.
     fn choices(&self, chains: &[&Chain], separator: &str) -> String {
         let mut choices = Vec::new();
         for chain in chains {
@@ -567,6 +571,6 @@ fn is_same_state(first: &Selected<'_>, chain: &Chain, other: &Replayed) -> bool 
     let store = &first.replayed.store;
     let has_same_keys =
         first.replayed.moment.revision == other.moment.revision && store.hash_at(0) == other.store.hash_at(0);
-    // Between two chains of one line, only the index has advanced, or a user or a lease has changed.
+    // Across a gap in one lineage, equal keys are enough: only the index, users or leases can have changed.
     has_same_keys && (!chain.overlaps(first.chain) || store.has_same_users_and_leases(&other.store))
 }

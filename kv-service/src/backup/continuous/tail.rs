@@ -1,14 +1,15 @@
 //! Finds a cluster's latest backup object without listing the whole target. A target gains 17,280 objects a day, so a
 //! full listing can take longer than the lag that a follower must detect.
 //!
-//! Directory names ascend with their creation, and object names with the log index. So a list can start near the end.
+//! Directory names sort by creation time and object names by log index, so a listing can start near the end.
 
 use std::io;
 
 use super::names::{Directory, Object};
 use super::target::Target;
 
-/// The leader's directory is the last one, unless its predecessor or a copy of the disks has created one later.
+/// How many of the newest directories to search. The leader's is usually last, but a deposed leader or a disk clone may
+/// have created later ones.
 const MAX_DIRECTORIES: usize = 8;
 
 /// The factor by which the search window grows after a miss.
@@ -23,7 +24,7 @@ pub(super) fn directories(target: &dyn Target, cluster: &str) -> io::Result<Vec<
     Ok(paths.iter().map(|path| Directory::parse(path)).filter(|directory| directory.created_ms > 0).collect())
 }
 
-/// Returns the newest object from `known` on, with one list.
+/// Returns the newest object at or after `known`, using a single listing.
 pub(super) fn follow(target: &dyn Target, cluster: &str, known: &Object) -> io::Result<Option<Object>> {
     let just_before = &known.key[..known.key.len() - 1];
     Ok(newest(&list(target, cluster, just_before)?).cloned())
@@ -38,7 +39,7 @@ pub(super) fn search(
 ) -> io::Result<Option<Object>> {
     let mut found = Vec::new();
     for directory in directories.iter().rev().take(MAX_DIRECTORIES) {
-        // A leader of release 0.1.3 stores old entries again, so its newest object can have an early name.
+        // A 0.1.3 leader re-uploads old entries, so its newest object may sort early. Keep looking until `expected`.
         let enough = if directory.has_format_1() { expected } else { 0 };
         let path = directory.to_string();
         let mut distance = WIDENING;
@@ -62,7 +63,8 @@ fn list(target: &dyn Target, directory: &str, after: &str) -> io::Result<Vec<Obj
     Ok(target.list(directory, after)?.iter().filter_map(|(key, bytes)| Object::parse(key, *bytes)).collect())
 }
 
-/// Ignores inactive directories. After a revert to older disks they have the highest indexes, which would hide a lag.
+/// Returns the object with the highest log index, ignoring inactive directories. After a rollback to older disks, those
+/// hold the highest indexes and would mask backup lag.
 fn newest(objects: &[Object]) -> Option<&Object> {
     let last = objects.iter().max_by_key(|object| &object.key)?;
     let is_alive = |object: &&Object| {

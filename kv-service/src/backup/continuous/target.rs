@@ -17,14 +17,14 @@ use directory::Directory;
 /// Writes the contents of an object.
 pub(crate) type Contents<'a> = &'a dyn Fn(&mut dyn Write) -> io::Result<()>;
 
-/// A key is a path with `/` between its parts. Only a missing object gives an error of the kind `NotFound`, and no error
-/// has the kind `InvalidData`.
+/// An object store whose keys are `/`-separated paths. Implementations must return `NotFound` only for a missing object,
+/// and must never return `InvalidData`.
 pub(crate) trait Target: Send + Sync {
-    /// Returns the keys and the lengths of the objects below a directory, which need not exist. Leaves out the keys up to
-    /// `after`. Fails if the target is absent.
+    /// Returns the key and size of each object under `directory` whose key sorts after `after`. The directory need not
+    /// exist, but the target must.
     fn list(&self, directory: &str, after: &str) -> io::Result<Vec<(String, u64)>>;
 
-    /// Returns the paths of the directories directly below a directory. Real targets do so without listing their objects.
+    /// Returns the paths of the immediate subdirectories. Production targets override this to avoid listing every object.
     fn directories(&self, directory: &str) -> io::Result<BTreeSet<String>> {
         Ok(self.list(directory, "")?.iter().filter_map(|(key, _)| child_directory(directory, key)).collect())
     }
@@ -47,7 +47,7 @@ pub(crate) trait Target: Send + Sync {
         std::thread::sleep(time);
     }
 
-    /// Removes what interrupted calls of [`create`](Self::create) in other processes have left below a directory.
+    /// Removes partial uploads left under a directory by interrupted [`create`](Self::create) calls in other processes.
     fn remove_unfinished(&self, _directory: &str) -> io::Result<()> {
         Ok(())
     }
@@ -60,7 +60,7 @@ fn child_directory(directory: &str, key: &str) -> Option<String> {
 }
 
 impl Location {
-    /// The address of a directory in the target.
+    /// The full path or URL of a directory in the target.
     pub(super) fn below(&self, directory: &str) -> String {
         if directory.is_empty() { self.to_string() } else { format!("{self}/{directory}") }
     }
@@ -90,8 +90,8 @@ impl Location {
         }
     }
 
-    /// Creates the directory of the target, unless this node has used it before. A directory that has disappeared is probably
-    /// on a disk that is not mounted, and a new one would hide that.
+    /// Creates the target directory, unless this node has used it before. If it has since disappeared, its disk is
+    /// probably unmounted, and recreating it would hide the problem.
     pub(super) fn create_once(&self, data_dir: &Path) -> io::Result<()> {
         match self {
             Self::Directory(root) => directory::create_once(root, data_dir),

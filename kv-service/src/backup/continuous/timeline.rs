@@ -27,7 +27,7 @@ const WINDOWS: [usize; 2] = [2, 40];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cut {
     pub(super) index: u64,
-    /// The revisions of the objects around it.
+    /// The end revisions of the objects before and after the cut.
     pub(super) revisions: (u64, u64),
     /// Whether the leader's clock disagreed with the target's.
     pub(super) is_skewed: bool,
@@ -37,11 +37,12 @@ pub(super) struct Cut {
 pub(super) enum TimeLookupError {
     /// The time is before the first point, or after the last one.
     Outside,
-    /// The times of the commands between these restore points are not known. Their revisions are those of whole objects.
+    /// The commands between these restore points have no reliable timestamps. The revisions are rounded outwards to
+    /// object boundaries.
     Undated(Moment, Moment),
-    /// An object around the time is missing or corrupt. This entry is the last one before it.
+    /// An object near the requested time is missing or corrupt. Holds the last log index before that object.
     Unreadable(u64),
-    /// The clock has shown this time more than once.
+    /// The requested time occurs more than once, because a clock jumped backwards.
     Several(Vec<Cut>),
 }
 
@@ -78,7 +79,7 @@ impl Point {
     }
 }
 
-/// The last point up to the time, and the first one after it.
+/// The last point at or before the requested time, and the first point after it.
 struct Crossing {
     before: Point,
     after: Point,
@@ -89,7 +90,7 @@ struct Crossing {
 pub(super) struct Timeline<'a> {
     pub(super) target: &'a dyn Target,
     pub(super) chain: &'a Chain,
-    /// The time of this machine.
+    /// The current time on this machine.
     pub(super) now_ms: u64,
 }
 
@@ -129,9 +130,10 @@ impl Timeline<'_> {
         })
     }
 
-    /// Returns the points of some consecutive objects. If several objects have an entry, its best time counts.
+    /// Returns the points in a window of consecutive objects. An entry that appears in several objects gets its most
+    /// reliable timestamp.
     fn points(&self, window: &[&Object], time_ms: u64) -> io::Result<Vec<Point>> {
-        // An object with entries can begin before a mark that precedes it.
+        // Take the minimum, because an `.entries` object can start at a lower index than a mark that sorts before it.
         let first = window.iter().filter_map(|object| object.first()).fold(window[0].end.index + 1, u64::min);
         let last = window[window.len() - 1].end.index;
         let mut by_index = BTreeMap::<u64, Point>::new();
@@ -158,7 +160,7 @@ impl Timeline<'_> {
                     .or_insert(point);
             }
         }
-        // Format 1 has no marks, and promises the time of its last entry.
+        // Format 1 has no marks, but its last entry's time is advertised as restorable, so synthesize a mark there.
         let end = self.chain.end();
         if self.chain.directory.has_format_1() && end.time_ms == time_ms && by_index.contains_key(&end.index)
         {
@@ -208,7 +210,7 @@ impl Timeline<'_> {
         };
         let is_certain = match elapsed_ms(before, after) {
             Some(elapsed) if is_about(elapsed, after.time_ms() - before.time_ms()) => true,
-            // The node has applied this entry late, or its leader has paused.
+            // Wall-clock and cluster time disagree because the entry was applied late or the leader was paused.
             Some(elapsed) if matches!(after.date, Date::Applied(_)) && after.source == before.source => {
                 time_ms < before.time_ms() + elapsed && !others.any(contradicts)
             }
@@ -258,7 +260,7 @@ fn crossings(points: &[Point], time_ms: u64) -> Vec<Crossing> {
             before = Some(point);
             undated = None;
         }
-        // A mark also states that no later entry has its time.
+        // A mark at exactly the requested time completes a crossing, because all later entries have later timestamps.
         let passes = own.is_some_and(|own| own > time_ms || (own == time_ms && point.source == Source::Mark));
         if passes && point.date.is_exact() {
             let after = Point {

@@ -21,7 +21,7 @@ use crate::config::undo::UndoArgs;
 use crate::store::Store;
 use crate::store::export::Record;
 
-/// How often to poll a target that lacks the newest revision.
+/// How often to poll while waiting for the backup to reach the latest revision.
 const PAUSE: Duration = Duration::from_secs(1);
 
 const SILENCE: Duration = Duration::from_millis(SILENCE_MS);
@@ -36,7 +36,7 @@ struct Changes<'a> {
 struct Trace {
     /// The revision of the first deletion.
     deleted_at: Option<u64>,
-    /// The value and the lease of the last write before it.
+    /// The value and lease of the last write before that deletion.
     last_write: Option<(Bytes, u64)>,
     /// Whether a client has written the key after a deletion.
     was_written_again: bool,
@@ -81,7 +81,7 @@ impl ContinuousBackup {
     /// Writes, as JSON lines, the changes that return a key range to its values at a restore point.
     ///
     /// # Errors
-    /// The errors of [`read`](Self::read), or the backup does not have the end of the mistake.
+    /// Fails like [`read`](Self::read), and also if the backup does not extend to the end of the mistake.
     pub fn plan_undo(
         self,
         moment: &MomentArgs,
@@ -114,7 +114,7 @@ impl ContinuousBackup {
         write().map_err(|source| BackupError::Output { path: "standard output".into(), source })
     }
 
-    /// Waits until the target has the newest revision, and leaves only the chains that lead to it.
+    /// Waits for the backup to reach the running cluster's revision, and keeps only that cluster's lineage of chains.
     fn of_running_cluster(mut self, args: &UndoArgs, as_of_ms: Option<u64>) -> Result<Self, BackupError> {
         self = self.of_cluster(&args.cluster)?;
         let is_complete = |chain: &Chain| {
@@ -128,7 +128,7 @@ impl ContinuousBackup {
         if is_undisputed(&self.chains) {
             return Ok(self);
         }
-        // A copy of the disks has the same id and the same revisions. Only the chain of a running cluster grows.
+        // A disk clone has the same id and revisions, so identify the running cluster by which chain is still growing.
         let ends: Vec<_> = self.chains.iter().map(Chain::end).collect();
         self = self.after(SILENCE)?.of_cluster(&args.cluster)?;
         let growing: Vec<_> = self.chains.iter().filter(|chain| !ends.contains(&chain.end())).collect();
@@ -151,12 +151,12 @@ impl ContinuousBackup {
         Ok(self)
     }
 
-    /// Explains that `chain` lacks the end of the mistake.
+    /// Builds the error message for a `chain` that ends before the mistake does.
     fn ends_early(&self, chain: &Chain, args: &UndoArgs) -> String {
         let end = shown(chain.end());
         match (self.chains.iter().find(|later| later.end() > chain.end()), args.as_of) {
             (_, Some(as_of)) if as_of > args.revision => format!(
-                "--as-of {as_of} is after the revision {} of the cluster: for seconds since 1970, write @{as_of}",
+                "--as-of {as_of} is after the cluster's current revision {}: for seconds since 1970, write @{as_of}",
                 args.revision
             ),
             (Some(later), _) => format!(
@@ -185,7 +185,7 @@ impl ContinuousBackup {
             (revision, None) => Goal::Revision(revision.unwrap_or(args.revision)),
         };
         let refusal = if as_of.locate(earlier.moment).is_gt() {
-            Some(format!("--as-of is before {} (expected the end of the mistake)", shown(earlier.moment)))
+            Some(format!("--as-of is before {}: set it to the end of the mistake", shown(earlier.moment)))
         } else if as_of.locate(chain.end()).is_lt() {
             Some(self.ends_early(chain, args))
         } else {
@@ -201,7 +201,7 @@ impl ContinuousBackup {
         for (key, trace) in mistakes {
             let mut old = earlier.store.get(&key).map(|found| (found.value, found.meta.lease));
             let new = mistaken.store.get(&key);
-            // If only the deletion is the mistake, the writes before it stay.
+            // Without `--as-of`, only the deletion is undone, so restore the last value written before it.
             if let Some(revision) = trace.deleted_at.filter(|_| !has_as_of && new.is_none()) {
                 match old {
                     Some(_) => old = trace.last_write.or(old),
@@ -232,7 +232,7 @@ impl ContinuousBackup {
         Ok((plan, steps))
     }
 
-    /// Returns the state at a later goal, and the keys that have changed on the way.
+    /// Replays from `from` to `goal`. Returns the resulting state and the keys that changed.
     fn follow(
         &self,
         reader: &Reader<'_>,
@@ -250,7 +250,7 @@ impl ContinuousBackup {
             true => Ok((replayed, changes.keys)),
             false => Err(BackupError::Incomplete {
                 reason: format!(
-                    "{}; the undo needs all later entries, to keep later changes",
+                    "{}; undo needs all later entries to avoid overwriting newer changes",
                     replayed.problems.join("; ")
                 ),
             }),

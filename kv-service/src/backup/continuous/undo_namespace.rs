@@ -41,8 +41,8 @@ impl<'a> NamespacePlanner<'a> {
         Self { backup, reader, timeline: Timeline::new(&namespace), namespace, warnings: Vec::new() }
     }
 
-    /// Returns the namespace's keys at a point, or with [`RestorePoint::Newest`] just before its last deletion. The
-    /// plan's revision is 0 if the backup has no deletion. `kvctl` judges the point by the plan's lifetimes.
+    /// Plans restoring the namespace's keys as of `wanted`. [`RestorePoint::Newest`] means just before its last deletion;
+    /// the plan's revision is 0 if there was none. `kvctl` validates the restore point against the plan's `lifetimes`.
     pub(super) fn plan(mut self, wanted: RestorePoint) -> Result<(Plan, Vec<Step>), BackupError> {
         let point = match wanted {
             RestorePoint::Newest => self.search(u64::MAX)?.map(RestorePoint::Revision),
@@ -101,7 +101,7 @@ impl<'a> NamespacePlanner<'a> {
         Ok(None)
     }
 
-    /// Adds the state of `replayed` to the timeline, and its changes through a log index.
+    /// Records the state in `replayed` on the timeline, followed by all changes up to log index `through`.
     fn follow(&mut self, chain: &Chain, mut replayed: Replayed, through: u64) -> Result<(), BackupError> {
         for key in self.namespace.timeline_keys() {
             match replayed.store.get(&key) {
@@ -115,7 +115,7 @@ impl<'a> NamespacePlanner<'a> {
                 None => self.timeline.record(&key, replayed.moment.revision, None),
             }
         }
-        // Unusable entries can hide a later deletion, but they do not change the objects at an earlier point.
+        // Only warn about unusable entries: they may hide a later deletion, but cannot affect an earlier restore point.
         let replay = self.reader.replay(chain, &mut replayed, Goal::Index(through), &mut self.timeline);
         replay.map_err(|error| self.backup.unavailable(&error))?;
         self.warnings.append(&mut replayed.problems);

@@ -7,8 +7,8 @@
 //! authUsers  name          User
 //! authRoles  name          Role
 //! ```
-//! etcd checks only bcrypt hashes. A PBKDF2 hash becomes the text `$pbkdf2-sha256$ITERATIONS$SALT$HASH`, which matches no
-//! password in etcd. etcd keeps the text until the user gets a new password, so the old one works again in `kvd`.
+//! etcd can verify only bcrypt hashes. A PBKDF2 hash is stored as `$pbkdf2-sha256$ITERATIONS$SALT$HASH`, which matches no
+//! password in etcd. Unless the password is changed there, it works again after migrating back to `kvd`.
 
 use std::io;
 
@@ -43,7 +43,8 @@ pub(crate) struct Role {
     pub(crate) permissions: Vec<authpb::Permission>,
 }
 
-/// etcd uses binary search in the roles of a user, and in the permissions of a role. The store keeps both sorted.
+/// Writes the auth buckets. etcd binary-searches a user's roles and a role's permissions; the store already keeps both
+/// sorted.
 pub(super) fn write(access: &Access, root: Option<&PasswordHash>, writer: &mut Writer<'_>) -> io::Result<()> {
     writer.put(b"authEnabled", &[access.is_enabled().into()])?;
     writer.put(b"authRevision", &access.etcd_revision().to_be_bytes())?;
@@ -67,12 +68,12 @@ pub(super) fn write(access: &Access, root: Option<&PasswordHash>, writer: &mut W
     writer.end_bucket("authRoles")
 }
 
-/// etcd has no form for a permission that permits nothing. The lowest key is the byte 0.
+/// Whether the permission grants access to any key; etcd cannot represent one that does not. The lowest key is `\0`.
 fn permits_a_key(Permission { start, end, read, write }: &Permission) -> bool {
     (*read || *write) && (end.is_empty() || start < end && end[..] != [0])
 }
 
-/// Converts a permission of the store. In etcd, an empty end means one key, and the byte 0 an open bound.
+/// Converts a permission to etcd's form, where an empty end means a single key and `\0` means unbounded.
 pub(crate) fn etcd_permission(Permission { start, end, read, write }: Permission) -> authpb::Permission {
     let kind = match (read, write) {
         (true, true) => Type::Readwrite,

@@ -10,8 +10,9 @@
 //! ```
 //! All numbers are little-endian. An offset counts from the start of its element.
 //!
-//! The file starts with the meta pages and the list of buckets, which refer to later pages. So a first pass finds
-//! these numbers, and a second one writes. A pass keeps one leaf in memory, and the first key of each other leaf.
+//! The file starts with the meta pages and the bucket list, which point to later pages. Writing therefore takes two
+//! passes: the first computes the page numbers, and the second emits the file. Each pass holds only the current leaf and
+//! the first key of every other leaf in memory.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -29,13 +30,13 @@ pub(crate) const BRANCH: u16 = 1;
 pub(crate) const LEAF: u16 = 2;
 const META: u16 = 4;
 
-/// The number of the last transaction in a new database. Each change by bbolt has a higher number.
+/// The transaction id of a newly written database. bbolt increments it on every change.
 pub(crate) const UNCHANGED: u64 = 1;
 
 /// The flag of a leaf element whose value is a bucket.
 const BUCKET: u32 = 1;
 
-/// With this page as its free list, bbolt searches for the free pages itself.
+/// A sentinel free list page id, which tells bbolt to scan for free pages.
 const NO_FREE_LIST: u64 = u64::MAX;
 
 const PAGE_BYTES: usize = 4096;
@@ -43,10 +44,10 @@ const PAGE_BYTES: usize = 4096;
 /// The page with the list of buckets.
 const ROOT: u64 = 2;
 
-/// With the keys of revisions, a branch with this many children fits into one page.
+/// The maximum branch fan-out, chosen so that a branch of revision keys fits in one page.
 const MAX_CHILDREN: usize = 112;
 
-/// A leaf spills into overflow pages while more than 1/N of its bytes would be unused.
+/// A leaf keeps growing into overflow pages until its padding is at most `1 / UNUSED_PART` of its contents.
 const UNUSED_PART: usize = 8;
 
 pub(crate) fn checksum(bytes: &[u8]) -> u64 {
@@ -134,7 +135,7 @@ impl Writer<'_> {
                 self.layout.roots.insert(name, root);
                 return Ok(());
             }
-            // The branches get equal shares, because bbolt panics when it rebalances a branch with one child.
+            // Spread the children evenly, because bbolt panics when it rebalances a branch with only one child.
             let branches = children.len().div_ceil(MAX_CHILDREN);
             let start = |branch| children.len() * branch / branches;
             for branch in 0..branches {
@@ -186,7 +187,7 @@ impl Node {
         self.data.extend_from_slice(value);
     }
 
-    /// Writes the node from the page `id` on, and empties it. Returns its number of pages.
+    /// Writes the node starting at page `id`, and clears it. Returns the number of pages written.
     fn write(&mut self, id: u64, kind: u16, out: &mut dyn Write) -> io::Result<u64> {
         let pages = self.bytes().div_ceil(PAGE_BYTES);
         let mut head = header(id, kind, self.elements.len(), pages);

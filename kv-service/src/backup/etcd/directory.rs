@@ -1,9 +1,9 @@
 //! Reads the data directory of a stopped etcd, or the result of `etcdutl snapshot restore`.
 //!
-//! etcd commits its database every 100 ms, so the database can lack acknowledged writes. A takeover replays them from
-//! the WAL. Offline commands read the WAL only to check that the database is complete.
+//! etcd commits its database only every 100 ms, so acknowledged writes may be missing from it. A takeover (in-place
+//! migration) replays them from the WAL. Offline commands read the WAL only to check that the database is complete.
 //!
-//! Invariant (look only): no file changes. A lock on the database keeps etcd from starting meanwhile.
+//! Invariant (look only): no file is modified. A lock on the database prevents etcd from starting during the read.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -25,7 +25,7 @@ use crate::config::url::Url;
 use crate::node::layout::{ETCD_DATABASE, ETCD_LOG, MEMBER, unused_old_path};
 use crate::store::{Keep, Loaded};
 
-/// The head of a database is so short that a running etcd rarely commits while it is read.
+/// How many times to try reading the database's metadata. The read is short, so it rarely races with an etcd commit.
 const HEAD_ATTEMPTS: u32 = 5;
 
 /// A member, as etcd describes it in JSON.
@@ -41,13 +41,13 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// The first URL, on which the others connect.
+    /// The first peer URL, which other members connect to.
     pub(crate) fn url(&self) -> Option<Url> {
         let url: Url = self.peer_urls.first()?.parse().ok()?;
         Some(Url::new(url.address().reachable(), url.is_encrypted()))
     }
 
-    /// The name, or the ID of a member that has never started.
+    /// The member's name, or its ID if it has never started.
     pub(crate) fn label(&self) -> String {
         if self.name.is_empty() { format!("member {:x}", self.id) } else { self.name.clone() }
     }
@@ -70,7 +70,7 @@ pub(crate) struct EtcdDirectory {
     pub(crate) log: Log,
     pub(crate) members: Vec<Member>,
     pub(crate) alarms: Vec<AlarmMember>,
-    /// etcd refuses a request whose token is older than this revision of its users and roles.
+    /// The revision of the users and roles. etcd rejects tokens issued at an older revision.
     pub(crate) auth_revision: u64,
     /// The live keys of the v2 API.
     pub(crate) v2_keys: Vec<String>,
@@ -101,12 +101,13 @@ impl EtcdDirectory {
         Ok(!try_lock(dir, &open_database(dir)?)?)
     }
 
-    /// Takes no lock. If etcd runs, a read can fail, and the WAL can seem to have a gap.
+    /// Reads the directory without locking it. If etcd is running, this may fail or report a spurious gap in the WAL.
     pub(crate) fn peek(dir: &Path, log_dir: Option<&Path>) -> Result<Self, BackupError> {
         Self::load(dir, log_dir, open_database(dir)?, u64::MAX)
     }
 
-    /// Combines a snapshot of a running etcd with its WAL, up to an entry that it had applied before the snapshot.
+    /// Combines a running etcd's snapshot with its WAL up to index `through`, which must have been applied before the
+    /// snapshot was taken.
     pub(crate) fn with_copy(
         dir: &Path,
         log_dir: &Path,
@@ -138,7 +139,7 @@ impl EtcdDirectory {
             let advice = "If the WAL is elsewhere, start kvd etcd with etcd's --wal-dir. To use the database without it";
             unusable(dir, format!("{problem}. {advice}, {}", unproven(dir, "FLAGS")))
         })?;
-        // After a restore by release 3.4, only the log has the members.
+        // After a restore by etcd 3.4, the members are recorded only in the WAL.
         let described = match log.is_restored() {
             true => log.member_changes.iter().map(|(_, founder)| founder.description.clone()).collect(),
             false => head.members,
@@ -166,7 +167,7 @@ impl EtcdDirectory {
         })
     }
 
-    /// Reads the database, if it has each change of the log.
+    /// Reads the database. Fails if it may be missing writes that are in the WAL.
     pub(in crate::backup) fn read(&self, keep: Keep) -> Result<Backup, BackupError> {
         if let Some(doubt) = self.log.doubt() {
             return Err(unusable(&self.dir, self.explain(&doubt)));
@@ -175,7 +176,8 @@ impl EtcdDirectory {
         Ok(Backup::of_etcd(&self.dir, loaded, warnings))
     }
 
-    /// Reads the database as it is. Also returns warnings about what the store could not take over.
+    /// Reads the database without checking it against the WAL. Also returns warnings about data that could not be
+    /// imported.
     pub(crate) fn read_database(&self, keep: Keep) -> Result<(Loaded, Vec<String>), BackupError> {
         read_between_commits(&self.dir, &self.database, |file, length| read::read(file, length, false, keep))
     }
@@ -191,7 +193,7 @@ impl EtcdDirectory {
 
     /// Appends the remedies to `doubt`, the reason why the database may lack writes.
     pub(crate) fn explain(&self, doubt: &str) -> String {
-        // Release 3.4 stores the position of its database only with a write.
+        // etcd 3.4 persists the database's applied index only along with a write.
         let again = "once more, without clients (with etcd 3.4, write one key), and stop it with SIGTERM";
         let flags = self.restore_flags();
         let Some(position) = self.position_among_others() else {
@@ -222,7 +224,7 @@ impl EtcdDirectory {
         self.members.iter().find(|member| member.id == self.log.member_id)
     }
 
-    /// The flags of `etcdutl snapshot restore` that create this member again.
+    /// The `etcdutl snapshot restore` flags that recreate this member.
     fn restore_flags(&self) -> String {
         let Some(own) = self.own().filter(|own| !own.name.is_empty()) else { return "FLAGS".to_owned() };
         let started = self.members.iter().filter(|member| !member.name.is_empty());
@@ -259,7 +261,7 @@ fn try_lock(dir: &Path, database: &File) -> Result<bool, BackupError> {
     }
 }
 
-/// Discards the outcome of a read during which etcd has committed, because it can be a mix of two states.
+/// Runs `read`, and fails if etcd committed in the meantime, because the result could mix two states.
 fn read_between_commits<T>(
     dir: &Path,
     database: &File,
@@ -275,7 +277,8 @@ fn read_between_commits<T>(
     outcome.map_err(|error| read_error(&database_path(dir), length, error))
 }
 
-/// The commands that restore a file in the place of etcd's data. They also work as root, and if the directory is a mount point.
+/// Returns shell commands that replace etcd's data with a restore of `file`. They also work when run as root, or when
+/// `dir` is a mount point.
 fn restore(dir: &Path, file: &str, flags: &str) -> String {
     let old = shell_word(&unused_old_path(dir, MEMBER));
     let dir = shell_word(dir);

@@ -1,8 +1,8 @@
-//! Corrects the members in etcd's database from its Raft snapshot and its WAL.
+//! Corrects the member list in etcd's database, using etcd's Raft snapshot and WAL.
 //!
-//! Before 3.5.20, etcd stores neither a promotion nor a new peer URL in its database, and an upgrade keeps the outdated
-//! record. A restore by 3.4 also keeps the former members there.
-//! etcd itself reads the members from the v2 store in the newest `*.snap`, and from the later entries.
+//! Before 3.5.20, etcd did not write learner promotions or peer URL changes to its database, and the stale records
+//! survive upgrades. A restore by etcd 3.4 also leaves the old members there. etcd itself instead reads the membership
+//! from the v2 store in the newest `*.snap` file and from later WAL entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ struct Attributes {
     is_promotion: bool,
 }
 
-/// The members after a log entry.
+/// The membership as of a log index.
 #[derive(Clone)]
 pub(super) struct Membership {
     index: u64,
@@ -36,7 +36,7 @@ pub(super) struct Membership {
 }
 
 impl Membership {
-    /// Returns `None` if the WAL does not continue the snapshot.
+    /// Reads the membership from a snapshot. Returns `None` if there is a gap between the snapshot and the WAL.
     pub(super) fn of(store: &V2Store, log: &Log) -> Option<Self> {
         if store.index < log.applied && log.contiguous_from > store.index + 1 {
             return None;
@@ -67,10 +67,11 @@ impl Membership {
         later
     }
 
-    /// Adds no member, because a setting can have made etcd refuse an addition in its WAL.
+    /// Updates or removes stale records in `members`. Never adds a member, because etcd's settings may have caused it to
+    /// reject an addition that appears in the WAL.
     ///
-    /// etcd 3.4 applies a membership change without advancing the database's position, so promotions and URLs come from
-    /// the whole WAL. The takeover verifies them once it knows which entries count.
+    /// etcd 3.4 applies membership changes without advancing the database's applied index, so promotions and URLs are
+    /// taken from the whole WAL. The takeover verifies them once it knows which entries to keep.
     pub(super) fn correct(&self, members: &mut Vec<Member>, log: &Log) {
         let applied = self.after(log, log.applied);
         members.retain(|member| !applied.removed.contains(&member.id));
@@ -96,7 +97,7 @@ impl Membership {
         self.members.len() == voters.len() && voters.iter().all(votes)
     }
 
-    /// The WAL also has the changes that etcd has refused when it applied them.
+    /// Applies a change unless etcd would have rejected it. Rejected changes appear in the WAL too.
     fn apply(&mut self, change: &MemberChange) {
         let id = change.member;
         if change.kind == REMOVE {

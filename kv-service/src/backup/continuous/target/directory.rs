@@ -23,13 +23,14 @@ const UNFINISHED: &str = ".kvd-unfinished";
 /// The suffix of this process's unfinished files.
 static OWN: LazyLock<String> = LazyLock::new(|| format!(".{:08x}{UNFINISHED}", rand::random::<u32>()));
 
-/// An unfinished file that has changed within this time can belong to the previous leader, which still writes it.
+/// An unfinished file is considered abandoned after this long without changes. Until then, the previous leader may still
+/// be writing it.
 const ABANDONED_MS: u64 = 60_000;
 
 /// Fsync after this many bytes, so that a WAL on the same disk never waits behind a larger flush.
 const MAX_UNSYNCED_BYTES: usize = 8 << 20;
 
-/// On the disk of the data directory, the target leaves this much for the log, or a quarter of a smaller disk.
+/// Space reserved for the WAL if the target shares a disk with the data directory. Capped at a quarter of the disk.
 const LOG_RESERVE_BYTES: u64 = 1 << 30;
 
 /// The depth of the tree: cluster directories, then leader directories.
@@ -47,12 +48,12 @@ pub(super) fn create_once(root: &Path, data_dir: &Path) -> io::Result<()> {
     }
     create_directory(root)
         .map_err(|error| io::Error::new(error.kind(), format!("cannot create the directory: {error}")))?;
-    // A full data directory must not stop the backup. The next start writes the file again.
+    // Ignore errors, so that a full data disk does not stop the backup. The write is retried at the next startup.
     _ = fs::write(used, path);
     Ok(())
 }
 
-/// The directory above must exist.
+/// The parent directory must exist.
 fn create_directory(path: &Path) -> io::Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
@@ -60,7 +61,7 @@ fn create_directory(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Returns `None` for a file that does not exist, because another node can remove files at any time.
+/// Maps `NotFound` to `None`, because another node may delete files at any time.
 fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -76,7 +77,7 @@ impl Directory {
     fn walk(&self, directory: &str, after: &str, found: &mut Vec<(String, u64)>) -> io::Result<()> {
         for entry in if_present(fs::read_dir(self.root.join(directory)))?.into_iter().flatten() {
             let entry = entry?;
-            // The file system keeps `lost+found` from other users.
+            // Skip `lost+found`, which ordinary users cannot read.
             let Some(name) = entry.file_name().into_string().ok().filter(|name| name != "lost+found") else {
                 continue;
             };
@@ -95,7 +96,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Refuses an object that would take the space of the node's log, or of its next snapshot.
+    /// Rejects an object that would leave too little disk space for the node's WAL or next snapshot.
     fn check_space(&self, bytes: u64) -> io::Result<()> {
         let Some(data) = &self.data_dir else { return Ok(()) };
         if fs::metadata(data)?.dev() != fs::metadata(&self.root)?.dev() {
@@ -148,15 +149,15 @@ impl Target for Directory {
         }
     }
 
-    /// A file server gives a new file the time of its own clock.
+    /// Reads the file server's clock by creating a temporary file and checking its modification time.
     fn now_ms(&self) -> io::Result<Option<u64>> {
         let path = self.root.join(format!("clock.{:08x}{UNFINISHED}", rand::random::<u32>()));
         let created = match File::options().write(true).create_new(true).mode(0o600).open(&path) {
-            // The retention must still run on a full disk.
+            // Do not fail on a full disk, because retention must still run.
             Err(error) if is_full(&error) => return Ok(None),
             file => file?.metadata().and_then(|metadata| metadata.modified()),
         };
-        // A target that forbids the removal gets a warning from the retention.
+        // Ignore errors: retention already warns if the target refuses deletes.
         _ = fs::remove_file(path);
         Ok(Some(Time::of(created?).0))
     }
@@ -185,7 +186,7 @@ impl Target for Directory {
     fn remove(&self, keys: &[&str]) -> io::Result<()> {
         for path in keys.iter().map(|key| self.root.join(key)) {
             if_present(fs::remove_file(&path))?;
-            // This fails until the directory is empty.
+            // Remove the parent directory too, if it is now empty.
             _ = path.parent().map(fs::remove_dir);
         }
         Ok(())
@@ -197,7 +198,7 @@ impl Target for Directory {
         for key in keys.filter(|key| key.ends_with(UNFINISHED) && !key.ends_with(&*OWN)) {
             let Some(metadata) = if_present(fs::metadata(self.root.join(key)))? else { continue };
             let changed_ms = Time::of(metadata.modified()?).0;
-            // On a full disk the clock cannot be read, and the space is needed immediately.
+            // If the disk is too full to read its clock, delete the file regardless of age: the space is needed now.
             if self.now_ms()?.is_none_or(|now_ms| now_ms.abs_diff(changed_ms) > ABANDONED_MS) {
                 self.remove(&[key])?;
             }

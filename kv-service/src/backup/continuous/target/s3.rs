@@ -25,7 +25,7 @@ use crate::config::time::Time;
 use http::Http;
 use variables::Variables;
 
-/// A longer object is sent in parts of this size.
+/// The part size for multipart uploads. Objects up to this size are sent in one request.
 const PART_BYTES: usize = 8 << 20;
 
 /// The timeout for a request including its retries, or for the next chunk of a response.
@@ -43,13 +43,13 @@ const STORAGE_FULL_CODES: [&str; 3] = ["QuotaExceeded", "StorageFull", "Insuffic
 
 pub(super) struct Bucket {
     store: AmazonS3,
-    /// Adds a checksum to each upload. Object Lock requires that, and GCS and R2 refuse some forms of it.
+    /// A second client that adds upload checksums. Object Lock requires them, but GCS and R2 reject some kinds.
     checksumming: AmazonS3,
     needs_checksums: AtomicBool,
     http: Http,
-    /// Empty, or with a `/` at its end.
+    /// Either empty or ends with `/`.
     prefix: String,
-    /// Runs only during a call. It is `None` only while the bucket is dropped.
+    /// Driven only while a request is in progress. `None` only during drop.
     runtime: Option<Runtime>,
 }
 
@@ -63,7 +63,7 @@ impl Bucket {
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(3), ..BackoffConfig::default() };
         let retry = match is_patient {
             true => RetryConfig { backoff, max_retries: 1000, retry_timeout: RESTORE_RETRY_TIMEOUT },
-            // A node repeats a failed step itself, and shows the error meanwhile.
+            // Fail fast: a node has its own retry loop, and reports the error between attempts.
             false => RetryConfig { backoff, max_retries: 3, retry_timeout: Duration::from_secs(10) },
         };
         let http = Http::new(&variables)?;
@@ -116,7 +116,8 @@ impl Bucket {
 }
 
 impl Drop for Bucket {
-    /// The last owner can be an async task, which must not wait for the threads of a runtime.
+    /// Shuts the runtime down in the background, because the bucket may be dropped in an async task, which must not
+    /// block.
     fn drop(&mut self) {
         self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
     }
@@ -204,7 +205,7 @@ impl Target for Bucket {
         }
     }
 
-    /// Removes each object with its own request, because GCS has no request for several.
+    /// Deletes each object with a separate request, because GCS does not support bulk delete.
     fn remove(&self, keys: &[&str]) -> io::Result<()> {
         for group in keys.chunks(PARALLEL_REMOVALS) {
             let remove = async |key: &&str| match self.store.delete(&self.path(key)).await {
@@ -219,7 +220,7 @@ impl Target for Bucket {
     fn now_ms(&self) -> io::Result<Option<u64>> {
         self.http.take_date();
         let listed = self.list("probe", "");
-        // A bucket refuses a request whose time is far from its own. That answer has a date too, in whole seconds.
+        // Even a request rejected for clock skew returns a `Date` header. It has one-second resolution, so add 500 ms.
         match self.http.take_date() {
             Some(date) => Ok(Some(Time::of(date).0 + 500)),
             None => listed.map(|_| None),

@@ -1,6 +1,6 @@
-//! Sends the requests of `object_store` with the HTTP and TLS code that the node already has.
+//! An HTTP client for `object_store`, built on the node's existing HTTP and TLS stack.
 //!
-//! Each request has its own connection. A node sends only one every few seconds.
+//! Connections are not pooled, because a node sends only one request every few seconds.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,10 +33,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for the response headers, on top of the time allowed for the upload.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A slower upload counts as failed.
+/// The assumed minimum upload throughput, used to compute timeouts.
 const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
 
-/// The longest body of an error that the client reads.
+/// The size limit for an error response body.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// Clones share the same state.
@@ -48,7 +48,7 @@ struct State {
     /// The CAs in `AWS_CA_BUNDLE`, then the system's or those in `SSL_CERT_FILE`.
     authorities: Vec<Arc<Tls>>,
     proxies: Matcher,
-    /// The header `Date` of the last response.
+    /// The `Date` header of the last response.
     date: Mutex<Option<SystemTime>>,
     has_connected: AtomicBool,
 }
@@ -76,7 +76,7 @@ impl Http {
         })))
     }
 
-    /// Returns the time in the last response, once.
+    /// Returns and clears the last response's `Date` header.
     pub(super) fn take_date(&self) -> Option<SystemTime> {
         self.0.date.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
@@ -106,7 +106,7 @@ impl Http {
     }
 }
 
-/// Replaces the body of an error by its summary.
+/// Replaces an error response's body with a redacted summary.
 async fn refused(response: Response<Incoming>, secrets: &[String]) -> HttpResponse {
     let (mut head, body) = response.into_parts();
     let body = timeout(RESPONSE_TIMEOUT, Limited::new(body, MAX_ERROR_BYTES).collect()).await;
@@ -115,7 +115,7 @@ async fn refused(response: Response<Incoming>, secrets: &[String]) -> HttpRespon
     let region = head.headers.get("x-amz-bucket-region").and_then(|region| region.to_str().ok());
     if let Some(region) = region.filter(|_| head.status.is_redirection()) {
         summary = format!("the bucket is in another region: set AWS_REGION={region}");
-        // `object_store` drops the body of a redirection.
+        // Change the status, because `object_store` discards the body of a redirect.
         head.status = StatusCode::BAD_REQUEST;
     }
     Response::from_parts(head, summary.into())
@@ -137,8 +137,8 @@ impl HttpService for Http {
         let usual_port = if url.scheme_str() == Some("http") { 80 } else { 443 };
         let address = format!("{}:{}", authority.host(), url.port_u16().unwrap_or(usual_port));
         let stream = self.open(&url, &address).await.map_err(|error| {
-            // Before the first connection, a wrong host name or certificate is more likely than an outage. A server
-            // that restarts refuses connections.
+            // Treat this as an outage only if we have connected before, or the connection was refused (as during a server
+            // restart). Otherwise a wrong host name or certificate is more likely.
             let is_outage = self.0.has_connected.load(Ordering::Relaxed)
                 || error.kind() == io::ErrorKind::ConnectionRefused;
             HttpError::new(if is_outage { HttpErrorKind::Connect } else { HttpErrorKind::Unknown }, error)

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 const MAX_HEAD_BYTES: usize = 16 << 10;
 
-/// Connects through a proxy if it has one, and otherwise directly.
+/// Connects through the given proxy, or directly if there is none.
 #[derive(Clone)]
 pub(super) struct Route(pub(super) Option<Intercept>);
 
@@ -34,7 +34,7 @@ async fn tunnel(proxy: &Intercept, own: &str, address: &str) -> io::Result<BoxSt
         .write_all(format!("CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n{login}\r\n").as_bytes())
         .await?;
     stream.flush().await?;
-    // The bytes after the head belong to the tunnel, so the loop reads one at a time.
+    // Read one byte at a time, to avoid consuming tunnel data that follows the headers.
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") && head.len() < MAX_HEAD_BYTES {
         head.push(stream.read_u8().await?);

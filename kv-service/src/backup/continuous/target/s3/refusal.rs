@@ -17,7 +17,7 @@ pub(super) fn secrets(headers: &HeaderMap, query: Option<&str>) -> Vec<String> {
         .filter_map(|(_, value)| value.to_str().ok());
     let pairs = query.unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
     let values = headers.chain(pairs.filter(|(name, _)| *name == "WebIdentityToken").map(|(_, value)| value));
-    // An encoding changes only the characters between these parts.
+    // A secret may be echoed URL-encoded, so also redact the fragments that encoding leaves unchanged.
     let parts = |value: &str| {
         value
             .split(['+', '/', '=', '%'])

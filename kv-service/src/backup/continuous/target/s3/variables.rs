@@ -16,7 +16,7 @@ const TOKEN_FILE: &str = "AWS_WEB_IDENTITY_TOKEN_FILE";
 const CONTAINER_URI: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
 const CONTAINER_TOKEN_FILE: &str = "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE";
 
-/// These variables concern only other programs, or the node follows them without `object_store`.
+/// Variables that need no warning: they are either meant for other tools, or handled outside `object_store`.
 const HARMLESS: [&str; 6] = [
     "AWS_ALLOW_HTTP",
     "AWS_DEFAULT_OUTPUT",
@@ -26,7 +26,7 @@ const HARMLESS: [&str; 6] = [
     NO_METADATA,
 ];
 
-/// The first variable has an effect only with the second.
+/// In each pair, the first variable is ignored unless the second is also set.
 const NEEDS: [(&str, &str); 7] = [
     ("AWS_ROLE_ARN", TOKEN_FILE),
     (TOKEN_FILE, "AWS_ROLE_ARN"),
@@ -40,11 +40,11 @@ const NEEDS: [(&str, &str); 7] = [
 /// The variables that are set and not empty.
 pub(super) struct Variables(BTreeMap<String, String>);
 
-/// Returns the setting of `object_store` for a variable.
+/// Maps an environment variable to its `object_store` configuration key.
 fn setting(name: &str) -> Option<AmazonS3ConfigKey> {
     match name {
         "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Some(AmazonS3ConfigKey::MetadataEndpoint),
-        // The node has its own HTTP client, and takes the bucket from the target.
+        // Skip HTTP client and bucket settings: the node uses its own client, and the target URL names the bucket.
         _ if name.starts_with("AWS_") => {
             let setting = name.to_ascii_lowercase().parse().ok();
             setting.filter(|setting| {
@@ -73,7 +73,7 @@ impl Variables {
         self.0.contains_key(name)
     }
 
-    /// Returns a variable with its name, which can also be in lower case.
+    /// Looks up a variable by `name`, then by its lowercase form. Returns the name found and the value.
     fn in_any_case(&self, name: &str) -> Option<(&String, &String)> {
         self.0.get_key_value(name).or_else(|| self.0.get_key_value(&name.to_ascii_lowercase()))
     }
@@ -126,7 +126,7 @@ impl Variables {
     /// Only TLS requests use a proxy, so instance metadata requests never do.
     pub(super) fn proxies(&self) -> Matcher {
         let value = |name| self.in_any_case(name).map_or("", |(_, value)| value.as_str());
-        // The matcher knows no ports, and applies `*` only to host names.
+        // Normalize `NO_PROXY`, because the matcher does not support ports and does not apply `*` to IP addresses.
         let port = format!(":{}", self.endpoint().and_then(|url| url.port_u16()).unwrap_or(443));
         let excluded = value("NO_PROXY").split(',').map(|entry| match entry.trim() {
             "*" => "*,0.0.0.0/0,::/0",
@@ -180,7 +180,7 @@ impl Variables {
     }
 }
 
-/// Refuses a value that cannot be a part of a request. The error never quotes the value, which can be a key.
+/// Rejects a value that is not valid in an HTTP request. The error omits the value, which may be a secret.
 fn check(variable: &str, value: &str) -> io::Result<()> {
     let is_url = |url: Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none();
     let expected = match variable.contains("ENDPOINT") && !variable.contains("DUALSTACK") {
