@@ -5,8 +5,8 @@
 //! change. That change also sets the cluster version to 4, so that binaries built on earlier releases of this crate,
 //! which ignore the notes, refuse to start.
 //!
-//! Invariant (raised first): a command gets a version only after the entry that raises it is committed. So the log has
-//! no command of a version that a member has not allowed.
+//! Invariant (raised first): commands use a new version only after the entry that raises it is committed. The log
+//! therefore contains only command versions that every member has allowed.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,33 +30,32 @@ use super::schemas::Schemas;
 use crate::node::calls::forward::Forwarder;
 use crate::node::reconfiguration::change_members;
 
-/// The cluster version of replicas whose application has version 1.
+/// The cluster version while the application version is 1.
 pub(super) const FIRST_CLUSTER_VERSION: u32 = 3;
 
 /// The first cluster version that allows application versions above 1.
 pub(super) const VERSIONED_CLUSTER_VERSION: u32 = 4;
 
-/// The time between two attempts of the leader to raise the version.
+/// The interval between the leader's attempts to raise the version.
 const RAISE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The timeout of a version request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// When an unresponsive member is reported as blocking the upgrade. A restart usually takes less time.
+/// How long a member may be unresponsive before it is reported as blocking the upgrade. Longer than a typical restart.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 
-/// How long a refused command is reported. A held version that no command needs is no problem.
+/// How long a refused command is reported as a problem. Holding back the version is not a problem in itself.
 const REFUSAL_REPORT: Duration = Duration::from_secs(10);
 
-/// Returns `None` if the version has risen, but the notes are lost, as after `kvd recover`. Each replica then assumes
-/// the version of its binary, because an earlier one could drop fields of the state.
+/// Returns the application version, or `None` if it was raised but the notes were lost, as after `kvd recover`. Each
+/// replica then assumes its binary's version, because an earlier version could drop fields from the state.
 pub(super) fn of(members: &Configuration) -> Option<u32> {
     let noted =
         members.members().iter().filter_map(|member| postcard::from_bytes(members.note(member.id)).ok());
     noted.max().or((members.cluster_version() < VERSIONED_CLUSTER_VERSION).then_some(1))
 }
 
-/// Returns the notes that give this version to these members.
+/// Returns the member notes that record `version`.
 pub(super) fn notes(version: u32, members: impl Iterator<Item = NodeId>) -> BTreeMap<NodeId, Vec<u8>> {
     members.filter(|_| version > 1).map(|id| (id, note(version))).collect()
 }
@@ -75,7 +74,7 @@ pub(super) fn committed(seen: &Observation) -> Option<&Configuration> {
 }
 
 impl SupportedVersions {
-    /// An earlier release of this crate answers without a head.
+    /// Parses a version response. Earlier releases of this crate send an empty head, which means version 1.
     pub(super) fn answered(head: &[u8]) -> Self {
         postcard::from_bytes(head).unwrap_or(Self { newest: 1, allowed: 1 })
     }
@@ -95,11 +94,11 @@ impl SupportedVersions {
     }
 }
 
-/// What the members have answered about the next version.
+/// The result of asking the members which version they allow.
 struct Poll {
-    /// The highest version that the answering members allow, or the current one if that is higher.
+    /// The highest version that all responding members allow, but at least the current version.
     allowed: u32,
-    /// The first member that allows no later version.
+    /// The first member found to be blocking the upgrade.
     holder: Option<String>,
     silent: Vec<String>,
 }
@@ -117,7 +116,7 @@ enum Obstacle {
         members: Vec<String>,
         since: Instant,
     },
-    /// The states or the types of the next version differ. The text continues a sentence.
+    /// The replicas' states or types would differ in the next version. The text is printed after "because".
     Different(String),
 }
 
@@ -130,7 +129,7 @@ fn differing(difference: &Difference) -> String {
     )
 }
 
-/// Raises the version, and tells the commands of a replica which version they get.
+/// Raises the application version, and determines the version for this replica's commands.
 pub(super) struct Versions<M: StateMachine> {
     pub(super) program: SupportedVersions,
     node: NodeHandle<M>,
@@ -142,7 +141,7 @@ pub(super) struct Versions<M: StateMachine> {
     /// Set once the first request has waited for a pending version increase.
     first_look: OnceCell<()>,
     refusal: Mutex<Option<Refusal>>,
-    /// The obstacle for a version, and the term in which this replica has found it as the leader.
+    /// The term in which this replica, as leader, found the obstacle, the blocked version, and the obstacle itself.
     obstacle: Mutex<Option<(Term, u32, Obstacle)>>,
 }
 
@@ -218,8 +217,8 @@ impl<M: StateMachine> Versions<M> {
         poll
     }
 
-    /// Raises the version while this replica leads. Returns the reason if the cluster has become too new for this
-    /// binary.
+    /// Raises the version whenever possible while this replica is the leader. Returns an error message if the cluster
+    /// becomes too new for this binary.
     pub(super) async fn follow(&self) -> Option<String> {
         let (program, mut observed) = (self.program, self.node.observe());
         let is_due = |seen: &Observation| {
@@ -251,7 +250,7 @@ impl<M: StateMachine> Versions<M> {
             self.hold(term, version, conflict);
             return RAISE_INTERVAL;
         }
-        // A new field that commands of the old version change differs between the members, but the old form hides it.
+        // Compare states in the new format: if old commands modify a new field, the old format hides the divergence.
         if silent.is_empty() && self.comparison.is_enabled() {
             let Some(round) = self.comparison.round(Some(version)).await else { return RAISE_INTERVAL };
             if let Some(difference) = round.difference() {
@@ -272,7 +271,7 @@ impl<M: StateMachine> Versions<M> {
         }
         let ids = || members.members().iter().map(|member| member.id);
         let raise = |id| MemberChange::Upgrade { id, newest_version: VERSIONED_CLUSTER_VERSION };
-        // A member that has joined meanwhile was not asked.
+        // Abort if the membership has changed, because a new member was not polled.
         let plan = |now: &Configuration| {
             (now == members).then(|| (ids().map(raise).collect(), notes(version, ids()))).ok_or(())
         };
@@ -313,8 +312,8 @@ impl<M: StateMachine> Versions<M> {
         }
         proposer.read(Consistency::Linearizable, |_, _| ()).await?;
         let before = self.at_least(1, deadline).await?;
-        // The first commands of a new cluster must not get the old rules. Digesting a large state delays the version
-        // increase, so wait for at most half of the command's timeout.
+        // Wait for a pending upgrade, so that a new cluster's first commands do not run under the old version. Hashing a
+        // large state delays the upgrade, so wait for at most half of the command's timeout.
         let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
         self.first_look.get_or_init(|| async { drop(self.wait_for_rise(before, halfway).await) }).await;
         let version = self.at_least(1, deadline).await?.min(self.program.newest);
@@ -322,7 +321,7 @@ impl<M: StateMachine> Versions<M> {
         Ok(version)
     }
 
-    /// Waits for a later version than `version`, which a command needs. Returns whether it has come.
+    /// Waits for an upgrade past `version` on behalf of a command that needs it. Returns whether the upgrade happened.
     pub(super) async fn rises(&self, version: u32, deadline: Instant) -> bool {
         let Err(holder) = self.wait_for_rise(version, deadline).await else { return true };
         let before = self.refusal();
@@ -335,7 +334,7 @@ impl<M: StateMachine> Versions<M> {
         false
     }
 
-    /// Names the member behind a recent `TooNew`, which has no field for a name.
+    /// Reports which member caused a recent `TooNew` error, because the error itself cannot carry the name.
     pub(super) fn refusal(&self) -> Option<String> {
         let current = self.program.version_in(self.forwarder.observed.borrow().configuration.as_deref()?);
         let refusal = lock(&self.refusal);
@@ -349,7 +348,8 @@ impl<M: StateMachine> Versions<M> {
         ))
     }
 
-    /// Waits while all members allow a later version than `version`. The error is a member that does not, if one is known.
+    /// Waits for an upgrade past `version`, as long as all members allow it. The error names the blocking member, if
+    /// known.
     async fn wait_for_rise(&self, version: u32, deadline: Instant) -> Result<(), Option<String>> {
         if version >= self.program.newest {
             return Err(None);
@@ -373,7 +373,7 @@ impl<M: StateMachine> Versions<M> {
         timeout_at(deadline, waiting).await.unwrap_or(Err(None))
     }
 
-    /// Waits until the configuration is committed, and has at least this version.
+    /// Waits for a committed configuration with version `least` or later.
     async fn at_least(&self, least: u32, deadline: Instant) -> Result<u32, ReadError> {
         let version = |seen: &Observation| committed(seen).map(|members| self.program.version_in(members));
         let mut observed = self.node.observe();

@@ -12,10 +12,10 @@ use crate::node::layout::{self, ETCD_DATABASE, ETCD_LOG, MEMBER};
 use crate::takeover::fence::Fence;
 use crate::takeover::switch;
 
-/// While this exists, neither kvd nor etcd runs on the directories.
+/// A member's locked directories. Neither kvd nor etcd can use them until this is dropped.
 pub(super) struct Directories {
     pub(super) data: PathBuf,
-    /// Relative to `member` if it lies below, and otherwise absolute.
+    /// Relative to the `member` directory if it is inside it, and otherwise absolute.
     wal: PathBuf,
     /// The user and group that run the node.
     owner: (u32, u32),
@@ -23,7 +23,8 @@ pub(super) struct Directories {
 }
 
 impl Directories {
-    /// Also ends an interrupted swap, of a rollback or of a takeover, so that either kvd or etcd has the directory.
+    /// Locks the directories, and recovers from an interrupted rollback or takeover, so that they belong entirely to
+    /// either kvd or etcd.
     pub(super) fn lock(settings: &RollbackConfig) -> Outcome<Self> {
         let mut directories = Self::locate(settings).map_err(|error| {
             format!("{}: {error}; check --data-dir or ETCD_DATA_DIR, and run as root", settings.dir.display())
@@ -36,7 +37,7 @@ impl Directories {
             switch::complete(data)
                 .map_err(|error| format!("{}: cannot complete the takeover: {error}", data.display()))?;
         }
-        // Other files can be in place now.
+        // Recovery may have replaced the files, so read the owner and lock them again.
         directories.owner = owner(data)?;
         directories.lock_files()?;
         Ok(directories)
@@ -53,7 +54,7 @@ impl Directories {
         Ok(Self { owner: owner(&data)?, data, wal, locks: Vec::new() })
     }
 
-    /// A node holds this lock during its takeover.
+    /// Takes the same lock that a node holds during a takeover.
     fn lock_directory(&mut self) -> Outcome<()> {
         let file =
             File::open(&self.data).map_err(|error| lock_error(&self.data, TryLockError::Error(error)))?;
@@ -78,7 +79,7 @@ impl Directories {
         self.data.join(MEMBER)
     }
 
-    /// Where the takeover has left etcd's `member` directory.
+    /// The path to which the takeover moved etcd's `member` directory.
     pub(super) fn aside(&self) -> PathBuf {
         let nested = layout::aside(&self.data, true);
         if nested.exists() { nested } else { layout::aside(&self.data, false) }
@@ -113,7 +114,7 @@ impl Directories {
     }
 }
 
-/// The data directory itself can be a mount point that belongs to root.
+/// Prefers the owner of `member`, because the data directory may be a root-owned mount point.
 fn owner(data: &Path) -> io::Result<(u32, u32)> {
     let found = data.join(MEMBER).metadata().or_else(|_| data.metadata())?;
     Ok((found.uid(), found.gid()))

@@ -14,7 +14,8 @@ use crate::node::layout::{ETCD_DATABASE, MEMBER};
 /// etcd 3.4 has no `etcdutl`, and the `etcdctl` of 3.6 cannot restore.
 const PROGRAMS: [&str; 2] = ["etcdutl", "etcdctl"];
 
-/// The tool inherits a lock on this file as its standard input, because it outlives a killed rollback.
+/// Lock file that the tool inherits as stdin. If the rollback is killed, the lock shows whether the tool is still
+/// running.
 const RUNNING: &str = "running";
 
 /// Returns the new `member` directory, which is below `scratch`.
@@ -61,7 +62,7 @@ pub(super) fn restore(
     Err(io::Error::other("neither etcdutl nor etcdctl is on the PATH"))
 }
 
-/// Waits until no tool writes to `scratch` any more.
+/// Waits for any restore tool that is still writing to `scratch` to exit.
 pub(super) fn await_exit(scratch: &Path) -> io::Result<()> {
     match File::open(scratch.join(RUNNING)) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

@@ -20,7 +20,7 @@ use crate::backup::format::{self, Contents, ReadError};
 const MAGIC: &str = "kvd rollback export ";
 const VERSION: &str = "1\n";
 
-/// Limits the memory that a file of another kind can take.
+/// Bounds memory use when reading a file that is not an export.
 const MAX_LINE: u64 = 16 << 20;
 
 const CORRUPT: &str = "the export is truncated or corrupt: copy it again";
@@ -40,7 +40,7 @@ pub(super) struct SnapshotInfo {
     pub(super) lost_passwords: Vec<String>,
 }
 
-/// An export whose checksums are right.
+/// An export with verified checksums.
 pub(super) struct Export {
     pub(super) header: Header,
     file: File,

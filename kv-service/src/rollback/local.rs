@@ -21,7 +21,7 @@ use crate::node::data_dir::{DataDirectory, SmallFile, superseded_file};
 use crate::node::layout::{self, Contents, ETCD_DATABASE, ETCD_LOG};
 use crate::takeover::fence::Fence;
 
-/// Also returns kvd's data, if the member has migrated.
+/// Returns the local member's state and, if it has migrated, its kvd data.
 pub(super) fn examine(
     directories: &Directories,
     settings: &RollbackConfig,
@@ -55,7 +55,7 @@ fn examine_etcd(directories: &Directories) -> Outcome<LocalMember> {
     } else {
         Wal::Open
     };
-    // An installation without `--wal-dir` has left the new WAL in the usual place.
+    // If `install` ran without `--wal-dir`, the new WAL is in the default location.
     let usual = member.join(ETCD_LOG);
     let wal_dir =
         if wal == Wal::Outdated && Fence::of(&usual).has_segments() { usual } else { directories.wal() };
@@ -82,7 +82,7 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
         )
         .into());
     }
-    // The operator may have deleted these files, which matter only until kvd has served.
+    // Ignore errors: etcd's original files are obsolete once kvd has served requests, and may have been deleted.
     let original = EtcdDirectory::peek_member(&aside, &directories.wal_of(&aside))
         .ok()
         .map(|directory| etcd_log(&directory));
@@ -95,7 +95,7 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
         Some(configuration) => kvd_members(configuration, original.as_ref(), settings)?,
         None => Vec::new(),
     };
-    // A single member needs nobody to commit, and can stem from `--force-new-cluster`.
+    // Assume that a sole member has served requests: it commits alone, and may come from `--force-new-cluster`.
     let may_have_served = end.last.term > restored::TERM || members.len() == 1;
     let etcd = original.filter(|original| !may_have_served && !is_restored_from_other(&data, original));
     let log = Log {
@@ -141,12 +141,12 @@ fn kvd_members(
     original: Option<&Log>,
     settings: &RollbackConfig,
 ) -> Outcome<Vec<Member>> {
-    // A node records its URLs shortly after its first start. Until then, the configuration has only its address.
+    // A node records its URLs only shortly after its first start, so fall back to the URLs from etcd and the flags.
     let earlier = original.iter().flat_map(|log| &log.members).flat_map(|member| &member.peer_urls);
     let known: Vec<Url> =
         earlier.filter_map(|url| url.parse().ok()).chain(settings.peer_urls.clone()).collect();
     let mut members = Vec::new();
-    // The configuration of a restored snapshot has a member without an address.
+    // Skip the member without an address that a restored snapshot's configuration contains.
     for member in configuration.members().iter().filter(|member| !member.peer_address.is_empty()) {
         let address = &member.peer_address;
         let port = Details::of(configuration, member.id).peer;
@@ -179,7 +179,7 @@ fn kvd_members(
     Ok(members)
 }
 
-/// Refuses data that the node itself would not serve as it is.
+/// Fails if the node itself would refuse to serve this data.
 pub(super) fn check_exportable(directories: &Directories, position: &Position) -> Outcome<()> {
     let Some(log) = &position.kvd else { return Ok(()) };
     let cluster = ClusterId(log.cluster);

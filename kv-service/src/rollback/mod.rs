@@ -1,8 +1,8 @@
 //! `kvd rollback`: converts the data directories of a stopped cluster back to etcd.
 //!
-//! The operator runs `export` on each member, where [`local`] reads the log position that goes into an export
-//! [`file`](mod@file). `install` then takes the exports of a majority: [`plan`] picks the newest state, and [`swap`]
-//! puts it in place.
+//! The operator runs `export` on each member: [`local`] reads the log position, which is written to an export
+//! [`file`](mod@file). `install` then reads the exports from a majority of the members: [`plan`] picks the newest state,
+//! and [`swap`] installs it.
 
 mod directories;
 mod etcdutl;
@@ -71,10 +71,10 @@ pub(crate) fn export(
     ])
 }
 
-/// Equal digests mean that etcd gets equal data.
+/// Hashes a backup. Backups with equal digests convert to the same etcd data.
 fn digest(backup: &Backup) -> String {
     if backup.needs_root_password() {
-        // Each export can have a different new password.
+        // Each export may set a different root password, so no two digests may match.
         return format!("{:032x}", rand::random::<u128>());
     }
     // This removes the token secret, which is random in each copy.
@@ -89,7 +89,7 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Outcome<V
     let exports = paths.iter().map(|path| Export::open(path)).collect::<Outcome<Vec<_>>>()?;
     let headers: Vec<_> = exports.iter().map(|export| export.header.clone()).collect();
     let (own, backup) = local::examine(&directories, settings)?;
-    // etcdutl needs the memory.
+    // Free the memory for etcdutl.
     drop(backup);
     mimalloc::collect(true);
 

@@ -1,8 +1,9 @@
-//! Decides from the exports which state etcd gets, and what one member does to install it. Does no I/O.
+//! Chooses which exported state to roll back to, and how the local member installs it. Does no I/O.
 //!
-//! Invariant (no lost write): every write that kvd has acknowledged is in the logs of a quorum. So the newest log of any
-//! quorum has them all [Raft §5.4.1], and if no log of a quorum has a leader's entry, etcd's own files are current.
-//! If the cluster ran again after the exports, a quorum has newer logs and refuses them, so etcd gets no quorum.
+//! Invariant (no lost write): every write that kvd acknowledged is stored on a quorum, so the newest log in any quorum
+//! contains them all [Raft §5.4.1]. If no log in a quorum contains an entry from a kvd leader, etcd's original files are
+//! still current. If the cluster ran again after the export, a majority of members have newer logs and reject the stale
+//! exports, so etcd cannot form a quorum.
 //!
 //! Invariant (one state): the token, from which etcd derives its ids, is a hash of the chosen state. So members that
 //! have installed different states never form one cluster.
@@ -15,10 +16,10 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::file::{Header, SnapshotInfo};
 use super::position::{Log, Member, Position, Receipt};
 
-/// The state that all members get.
+/// The state that all members roll back to.
 #[derive(Debug)]
 pub(super) enum Target<'a> {
-    /// Each member's own etcd files. This is the newest of their logs.
+    /// Each member returns to its original etcd files. Holds the newest of the members' etcd logs.
     Original(&'a Log),
     Converted(State<'a>),
 }
@@ -37,7 +38,7 @@ pub(super) struct State<'a> {
 pub(super) struct LocalMember {
     pub(super) position: Position,
     pub(super) receipt: Option<Receipt>,
-    /// Whether etcd's files are as a restore left them.
+    /// Whether etcd's files are unchanged since they were restored.
     pub(super) is_unused: bool,
     pub(super) wal: Wal,
 }
@@ -47,7 +48,7 @@ pub(super) struct LocalMember {
 pub(super) enum Wal {
     Open,
     Fenced,
-    /// It is sealed or empty, so it does not continue the database in `member`.
+    /// The WAL is sealed or empty, so it does not match the database in `member`.
     Outdated,
 }
 
@@ -68,13 +69,13 @@ pub(super) enum Refusal {
     #[error("the exports cover {found} of {voters} voters (expected a majority): add exports from {missing}")]
     NoMajority { found: usize, voters: usize, missing: String },
     #[error(
-        "no export is from a node that has joined its cluster, and not all of them have etcd's files: add the other \
+        "none of the exported nodes has joined a kvd cluster, and some are missing etcd's original files: add the other \
          members' exports, or start kvd on all members once, and export again"
     )]
     NoCluster,
     #[error(
         "{0} has run since the exports were made, or has a newer log: export again on all members, and install those \
-         files everywhere. If etcd already serves, replace this member with etcdctl member remove and member add"
+         files everywhere. If etcd is already serving, replace this member with etcdctl member remove and member add"
     )]
     Newer(String),
     #[error(
@@ -82,8 +83,8 @@ pub(super) enum Refusal {
     )]
     NotVoter(String),
     #[error(
-        "this member has etcd data that may be newer than the exports, so it is not replaced. If the other members have \
-         another state, replace this one with etcdctl member remove and member add"
+        "this member has etcd data that may be newer than the exports, so it is not replaced. If the other members have a \
+         different state, replace this member with etcdctl member remove and member add"
     )]
     UsedByEtcd,
     #[error(
@@ -97,7 +98,7 @@ type Side = fn(&Position) -> Option<&Log>;
 const ETCD: Side = |position| position.etcd.as_ref();
 const KVD: Side = |position| position.kvd.as_ref();
 
-/// The result depends neither on the member nor on the order of the exports.
+/// Chooses the state to roll back to. The result is the same on every member, and for any order of the exports.
 pub(super) fn choose(exports: &[Header]) -> Result<Target<'_>, Refusal> {
     if exports.iter().all(|export| export.position.etcd.is_some()) {
         let (_, log) = newest_of_quorum(exports, ETCD)?;
@@ -168,7 +169,7 @@ fn return_to_original(
         return Err(Refusal::Foreign(position.to_string(), "the exports".to_owned()));
     }
     let has_swapped = position.kvd.is_some();
-    // Without a fence, a repeated installation changes nothing of etcd's, so etcd may have run since.
+    // If the WAL is already unfenced, reinstalling is a no-op, so accept a log that etcd has extended since the export.
     if (has_swapped || own.wal != Wal::Open) && differs_from_export(log, exports, ETCD) {
         return Err(Refusal::Newer(position.to_string()));
     }

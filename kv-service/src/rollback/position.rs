@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 pub(super) struct Position {
     /// Only for messages.
     pub(super) name: String,
-    /// etcd's files, in place or moved aside, unless this member may have helped kvd to commit an entry.
+    /// The log in etcd's files, whether in place or moved aside. `None` if this member may have taken part in a kvd
+    /// commit.
     pub(super) etcd: Option<Log>,
     /// kvd's data, once the member has migrated.
     pub(super) kvd: Option<Log>,
@@ -18,7 +19,7 @@ pub(super) struct Position {
 /// The end of a Raft log, of etcd or of kvd.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Log {
-    /// [`NO_CLUSTER`] until a kvd node has met the others.
+    /// [`NO_CLUSTER`] until a kvd node has joined its cluster.
     pub(super) cluster: u128,
     pub(super) member: u64,
     pub(super) term: u64,
@@ -34,7 +35,7 @@ pub(super) struct Member {
     pub(super) id: u64,
     pub(super) name: String,
     pub(super) peer_urls: Vec<String>,
-    /// Whether the member votes after the membership change in progress, and before it. Equal if there is none.
+    /// Whether the member is a voter after (`is_voter`) and before (`was_voter`) any pending membership change.
     pub(super) is_voter: bool,
     pub(super) was_voter: bool,
 }
@@ -47,7 +48,7 @@ pub(super) struct Receipt {
 }
 
 impl Log {
-    /// The greater end belongs to the newer log [Raft §5.4.1].
+    /// The last term and index. A greater value means a newer log [Raft §5.4.1].
     pub(super) const fn end(&self) -> (u64, u64) {
         (self.term, self.index)
     }
@@ -65,7 +66,7 @@ impl Log {
 }
 
 impl Member {
-    /// A name that `--initial-cluster` can express. etcd replaces it with its own `--name` at startup.
+    /// A name that is valid in `--initial-cluster`. etcd replaces it with its own `--name` at startup.
     pub(super) fn etcd_name(&self) -> String {
         let is_plain = self.name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
         if is_plain && !self.name.is_empty() { self.name.clone() } else { format!("{:x}", self.id) }

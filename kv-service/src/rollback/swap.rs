@@ -34,10 +34,10 @@ const RESTORED: &str = "restored";
 /// Files in the incoming directory.
 pub(super) const RECEIPT: &str = "rollback.json";
 const MARKER: &str = "rollback.pending";
-/// The restored WAL, until it is in the WAL directory.
+/// Holds the restored WAL until it is installed in the WAL directory.
 const NEW_WAL: &str = "rollback.wal";
 
-/// Creates no file, because the takeover's copy may have filled the disk.
+/// Unblocks etcd's WAL without creating any file, because the takeover's copy may have filled the disk.
 pub(super) fn lift_fence(directories: &Directories) -> Outcome<()> {
     let failed = |error| failure(directories, &error);
     let copy = directories.data.join(UNFINISHED);
@@ -47,7 +47,7 @@ pub(super) fn lift_fence(directories: &Directories) -> Outcome<()> {
     Ok(directories.fence().lift().map_err(failed)?)
 }
 
-/// Puts the files back that the takeover has moved aside.
+/// Restores the etcd files that the takeover moved aside.
 pub(super) fn move_back(directories: &Directories) -> Outcome<()> {
     attempt(directories, |part| {
         rename(&directories.aside(), &part.join(ASIDE))?;
@@ -72,7 +72,7 @@ pub(super) fn replace(
     })
 }
 
-/// Settles after a failure too, which frees the space on a full disk.
+/// Runs `steps` and then [`settle`], even after a failure, so that a full disk gets its space back.
 fn attempt(directories: &Directories, steps: impl FnOnce(&Path) -> io::Result<()>) -> Outcome<()> {
     let part = directories.data.join(PART);
     let attempted = create_directory(directories, &part).and_then(|()| steps(&part));
@@ -111,7 +111,7 @@ fn exchange(directories: &Directories, incoming: &Path) -> io::Result<()> {
     }
 }
 
-/// Enforces invariant `one exchange`.
+/// Completes or undoes an installation attempt (invariant `one exchange`).
 pub(super) fn settle(directories: &Directories) -> Outcome<()> {
     let part = directories.data.join(PART);
     let settled = if directories.member().join(MARKER).exists() {
@@ -134,7 +134,7 @@ fn undo(directories: &Directories, part: &Path) -> io::Result<()> {
         Fence::of(&original.join(ETCD_LOG)).remove()?;
         rename(&original, &layout::aside(&directories.data, member.is_dir()))?;
     }
-    // Only a directory that was never in place still has its new WAL.
+    // If it still contains `NEW_WAL`, the directory was never installed and can be discarded.
     if part.join(RESTORED).join(NEW_WAL).exists() {
         rename(&part.join(RESTORED), &part.join(SCRATCH).join(RESTORED))?;
     }
@@ -163,7 +163,7 @@ fn complete(directories: &Directories, part: &Path) -> io::Result<()> {
     sync(&member)
 }
 
-/// Makes `part` a data directory with everything that kvd had, so that a later takeover finds none of it.
+/// Moves all of kvd's files into `part`, laid out as a data directory, so that a later takeover does not find them.
 fn collect_outgoing(directories: &Directories, part: &Path) -> io::Result<()> {
     if !part.join(MEMBER).exists() {
         let name = if part.join(RESTORED).exists() { RESTORED } else { ASIDE };
@@ -184,7 +184,7 @@ fn collect_outgoing(directories: &Directories, part: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The WAL directory can be a mount point, so its old segments stay below it, and the new ones are copied.
+/// Moves the old segments to a subdirectory and copies the new ones in, because the WAL directory may be a mount point.
 fn replace_wal(directories: &Directories, new_wal: &Path) -> io::Result<()> {
     let wal = directories.wal();
     let kept = layout::unused_old_path(&wal, "kvd");
@@ -196,7 +196,7 @@ fn replace_wal(directories: &Directories, new_wal: &Path) -> io::Result<()> {
     for segment in Fence::of(new_wal).segments() {
         let target = wal.join(segment.file_name().unwrap_or_default());
         if fs::hard_link(&segment, &target).is_err() {
-            // A partial copy must not fill the disk, or be kept like an old segment.
+            // Use a temporary file, so that a partial copy neither fills the disk nor is mistaken for an old segment.
             let partial = target.with_extension("tmp");
             fs::copy(&segment, &partial).inspect_err(|_| drop(fs::remove_file(&partial)))?;
             fs::rename(partial, &target)?;

@@ -46,7 +46,7 @@ pub(crate) enum ConnectionError {
     #[error("a reply exceeded the limits of the protocol")]
     Unanswerable,
     #[error(
-        "evicted to free memory: repair the client if it leaves responses unread, requests incomplete or many streams \
+        "evicted to free memory: fix the client if it leaves responses unread, requests incomplete or many streams \
          open; otherwise raise --request-memory, or give the node more memory"
     )]
     Evicted,
@@ -66,7 +66,7 @@ impl ConnectionError {
             Self::Frame(FrameError::Truncated { .. }) => false,
             // After an unanswered hello, current clients try protocol 0 to find out whether the node is that old.
             Self::Refused(HelloRefusal::Protocol { client, .. }) if client.newest == 0 => false,
-            // The server warns about all of these connections together.
+            // The server logs one aggregate warning for these connections.
             Self::NoMemory => false,
             // The listener logs a refused certificate.
             Self::Io(_) => false,

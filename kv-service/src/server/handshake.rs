@@ -165,8 +165,8 @@ impl Introduced {
         Ok(Protocol::Native)
     }
 
-    /// Returns the error for a stream that starts with unknown bytes. A client with another frame layout
-    /// gets the node's preamble, which tells the client which program is the older one.
+    /// Returns the error for an unknown preamble. If the client uses a different framing version, first sends the node's
+    /// preamble, so that the client can tell which side is older.
     async fn refuse_preamble(&mut self, found: [u8; PREAMBLE.len()]) -> ConnectionError {
         let error = PreambleError { found, expected: Preamble::Client };
         if !error.is_other_version() {

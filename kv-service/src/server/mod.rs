@@ -66,7 +66,7 @@ pub(crate) struct Server {
     policy: Arc<Policy>,
     monitoring: Option<Monitoring>,
     clients: Clients,
-    /// The last warning about connections for which the node has no memory.
+    /// When the server last warned about refusing connections for lack of memory.
     warned_at: Option<Instant>,
 }
 
@@ -104,7 +104,7 @@ struct Restricted {
 }
 
 impl NewestConnections {
-    /// An aborted task holds its descriptor until it has ended.
+    /// Waits for excess tasks to exit, because an aborted task holds its file descriptor until then.
     async fn until_within_limit(&mut self) {
         while self.tasks.len() > self.most {
             self.tasks.join_next().await;
@@ -215,7 +215,7 @@ impl Server {
         }
     }
 
-    /// Returns the task of a connection.
+    /// Returns the future that serves a connection.
     fn connection(
         &self,
         accepted: Accepted,
@@ -245,7 +245,8 @@ impl Server {
     }
 }
 
-/// Ends early for a refused client, which gets full service only by connecting again.
+/// Times out an operator-only connection. Expires early if a request was refused, because the client must reconnect to
+/// regain full service.
 async fn operator_timeout(was_refused: &AtomicBool) {
     let began = Instant::now();
     loop {

@@ -26,7 +26,7 @@ use crate::tasks::workers::Workers;
 thread_local! {
     /// The time spent polling connections since the last reset, which happens at the end of a round.
     static USED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-    /// Whether the connection that this thread polls is about to do long work.
+    /// Set when the connection being polled is about to do slow work.
     static LEAVES: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -35,7 +35,7 @@ pub(super) fn shared_thread(workers: &Workers, open: usize) -> Option<&Handle> {
     workers.shared_thread().filter(|_| open < MAX_INLINE_CONNECTIONS)
 }
 
-/// Accepts a socket that reports its events to `thread`, or else to the runtime of the caller.
+/// Accepts a socket and registers it with `thread`'s runtime, or with the caller's if `thread` is `None`.
 pub(super) async fn accept_for<T>(thread: Option<&Handle>, accept: impl Future<Output = T>) -> T {
     let mut accept = pin!(accept);
     poll_fn(|context| {
@@ -45,7 +45,7 @@ pub(super) async fn accept_for<T>(thread: Option<&Handle>, accept: impl Future<O
     .await
 }
 
-/// Runs a connection. The caller is a task of the consensus thread.
+/// Runs a connection, moving it to the workers and back as needed. Must be spawned on the consensus thread.
 pub(super) async fn share_thread(
     workers: Workers,
     mut connection: Pin<Box<impl Future<Output = ()> + Send + 'static>>,
@@ -72,7 +72,7 @@ pub(super) async fn share_thread(
     }
 }
 
-/// Moves the connection of the caller off the consensus thread, before work that can take long.
+/// Moves the calling connection off the consensus thread. Call this before slow work.
 pub(super) async fn leave_consensus_thread() {
     LEAVES.set(true);
     yield_now().await;
@@ -99,7 +99,7 @@ fn poll_here(
     let took = began.elapsed();
     USED.set(used + took);
     if used < MAX_INLINE_POLL_TIME && used + took >= MAX_INLINE_POLL_TIME {
-        // This task runs after all tasks that are ready now.
+        // Reset the counter at the end of the round: a new task runs after all tasks that are already ready.
         tokio::spawn(async { USED.set(Duration::ZERO) });
     }
     *measured = if took >= MAX_INLINE_POLL_TIME { MAX_MEASURED_POLLS } else { measured.saturating_sub(1) };

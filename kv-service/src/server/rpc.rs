@@ -1,4 +1,4 @@
-//! Reads the requests and writes the responses of calls, as gRPC and as JSON over HTTP.
+//! The RPC layer: reads requests and writes responses, as gRPC or as JSON over HTTP.
 //!
 //! ```text
 //!  exchange: requests ─► handler ─► call ─► Service
@@ -42,10 +42,9 @@ use tokens::InUse;
 pub(crate) enum Scope {
     /// All requests.
     All,
-    /// Only requests for the health of the node, because the client has no certificate.
+    /// Only health checks, because the client has no certificate.
     NoCertificate,
-    /// Only requests for the health and the metrics of the node, because the node already serves the maximum
-    /// number of clients.
+    /// Only health checks and metrics, because the node has reached its connection limit.
     Full,
     /// Like `Full`, plus the requests that an operator needs to free memory. Used when there is no memory for more
     /// clients.
@@ -82,7 +81,7 @@ pub(crate) struct Api {
     pub(super) user: UserId,
     pub(super) scope: Scope,
     pub(super) policy: Arc<Policy>,
-    /// What TLS has established about the client.
+    /// The result of TLS client authentication.
     pub(super) connection: Access,
     /// Whether the node runs the call for a client whose certificate names no user.
     is_guest: bool,
@@ -93,7 +92,7 @@ pub(crate) struct Api {
     /// Keeps the token of the call from expiring.
     _token: Option<InUse>,
     pub(super) client: Arc<Client>,
-    /// How the memory of a partly received request counts.
+    /// The memory category for a partially received request.
     arriving: Use,
     /// Limits concurrent retries of reads that were refused for lack of response memory.
     retries: Arc<Semaphore>,
@@ -131,8 +130,8 @@ impl Api {
         self.checks_health.store(key == b"health", Ordering::Relaxed);
     }
 
-    /// Whether the client checks the health of this node. etcd's tools read the key `health`, list the alarms on the same
-    /// connection, and take any alarm for a fault of the endpoint.
+    /// Returns and clears the flag that marks a health check. etcd's tools read the key `health`, then list the alarms on
+    /// the same connection, and report the endpoint as unhealthy if there are any.
     pub(super) fn take_health_check(&self) -> bool {
         self.checks_health.swap(false, Ordering::Relaxed)
     }

@@ -38,7 +38,7 @@ pub(crate) async fn authenticate(
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Status> {
     let service = Arc::clone(&call.api.service);
-    // A failed login ends the watches of etcd's Go client permanently, so the call waits for the first leader.
+    // Wait for the first leader, because etcd's Go client permanently cancels its watches if authentication fails.
     let access = loop {
         match service.sure_access().await {
             Ok(access) => break access,
@@ -49,7 +49,7 @@ pub(crate) async fn authenticate(
         }
     };
     if !access.is_enabled() {
-        // This node may not have applied the entry that enables authentication. Without a leader, its own state counts.
+        // Catch up in case authentication was just enabled. Without a leader, fall back to the local state.
         drop(call.catch_up().await);
     }
     if !service.access().is_enabled() {
@@ -65,10 +65,9 @@ pub(crate) async fn authenticate(
     Ok(AuthenticateResponse { header: Some(call.header().await?), token })
 }
 
-/// Returns the users and roles after all changes that were acknowledged before this call, if the caller has the `root`
-/// role.
+/// Reads the users and roles linearizably. Fails unless the caller has the `root` role.
 async fn administer(call: &mut Call) -> Result<Arc<Access>, Status> {
-    // Like the change itself, this read waits for a leader, because etcd's clients do not repeat these calls.
+    // Retry until there is a leader, as the write does, because etcd clients do not retry these calls.
     while let Err(status) = call.catch_up().await {
         if !errors::is_temporary(&status) || Instant::now() + FAILED_STEP_BACKOFF >= call.deadline {
             return Err(status);
@@ -117,7 +116,7 @@ pub(crate) async fn status(mut call: Call, _: AuthStatusRequest) -> Result<AuthS
     Ok(AuthStatusResponse { header: Some(call.header().await?), enabled, auth_revision })
 }
 
-/// A repeated call must not reach the store, where it would end all logins.
+/// Does nothing if authentication is already enabled, because enabling it again would log out all users.
 pub(crate) async fn enable(mut call: Call, _: AuthEnableRequest) -> Result<AuthEnableResponse, Status> {
     let is_done = administer(&mut call).await?.is_enabled();
     Ok(AuthEnableResponse { header: change_unless(is_done, call, AccessChange::Enable).await? })
@@ -155,8 +154,8 @@ pub(crate) async fn change_password(
     })
 }
 
-/// A plain password has priority over a hashed one. Without both, the user gets a random password, and so cannot log
-/// in. That must not happen to `root`, so the service refuses its empty password.
+/// A plaintext password takes precedence over a hashed one. If neither is given, the user gets a random password and
+/// cannot log in. To avoid locking out `root`, its empty password is passed on for the service to reject.
 async fn password_of(api: &Api, user: &str, plain: String, hashed: &str) -> Result<Secret, Status> {
     match (plain.is_empty(), hashed.is_empty()) {
         (true, false) => api.service.hashed_password(hashed).await.map_err(errors::invalid),

@@ -26,7 +26,7 @@ pub(crate) async fn list(mut call: Call, request: MemberListRequest) -> Result<M
     Ok(MemberListResponse { header: Some(header), members })
 }
 
-/// Reserves an id for a node that starts later, or adds the node that already waits at the address.
+/// Reserves an ID for a node that will start later, or adds the node that is already waiting at the address.
 pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
     let (service, is_learner) = (&call.api.service, request.is_learner);
     let peer = peer_port(service, &request.peer_ur_ls)?;
@@ -37,7 +37,7 @@ pub(crate) async fn add(mut call: Call, request: MemberAddRequest) -> Result<Mem
     };
     let id = edit(&mut call, wanted).await?.get();
     let (header, members) = members(&mut call).await?;
-    // Clients rely on this field, even if another client has removed the member at once.
+    // Clients rely on the `member` field, so fill it in even if another client has already removed the member.
     let gone = Member { id, peer_ur_ls: request.peer_ur_ls, is_learner, ..Member::default() };
     let member = members.iter().find(|member| member.id == id).cloned().unwrap_or(gone);
     Ok(MemberAddResponse { header: Some(header), member: Some(member), members })
@@ -64,7 +64,7 @@ pub(crate) async fn remove(
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, Status> {
     let changes = vec![MemberChange::Remove { id: request.id }];
-    // Nodes change the members by themselves, for example to publish their URLs. etcd's clients do not retry.
+    // Retry here, because etcd clients do not. Nodes make their own membership changes, such as publishing their URLs.
     while let Err(status) = call.ask(Body::ChangeMembers { changes: changes.clone(), force: false }).await {
         if status != change_in_progress() || Instant::now() + MEMBER_CHANGE_BACKOFF >= call.deadline {
             return Err(status);
@@ -134,8 +134,8 @@ async fn edit(call: &mut Call, edit: Edit) -> Result<NodeId, Status> {
     Ok(id)
 }
 
-/// Lets a follower apply a committed change before it lists the members. The change can have removed the leader, and has
-/// succeeded whether or not the follower catches up.
+/// Waits briefly for a follower to apply a committed change before it lists the members. A timeout is ignored: the change
+/// has already succeeded, and may have removed the leader.
 async fn await_change(call: &mut Call) {
     let timeout = 2 * call.api.service.parts().election_timeout;
     let mut waiting = Call::within(&call.api);
@@ -165,7 +165,7 @@ fn denied(denial: &Denial) -> Status {
 }
 
 async fn members(call: &mut Call) -> Result<(ResponseHeader, Vec<Member>), Status> {
-    // The request checks the login. As in etcd, the header contains no revision.
+    // This request authenticates the caller. As in etcd, the header contains no revision.
     let header = ResponseHeader { revision: 0, ..call.ask(Body::Members).await?.header };
     let service = &call.api.service;
     let Some(all) = service.observe().borrow().configuration.clone() else { return Ok((header, Vec::new())) };
@@ -183,7 +183,7 @@ async fn members(call: &mut Call) -> Result<(ResponseHeader, Vec<Member>), Statu
             is_learner: is_learner(&all, member),
         }
     };
-    // The configuration of a restored snapshot has a member without an address.
+    // Skip the member without an address that a restored snapshot's configuration contains.
     Ok((header, all.members().iter().filter(|member| !member.peer_address.is_empty()).map(member).collect()))
 }
 

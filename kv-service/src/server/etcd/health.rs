@@ -29,7 +29,7 @@ pub(crate) async fn check(call: Call, request: HealthCheckRequest) -> Result<Hea
     }
 }
 
-/// Sends the status. Like each stream, the call ends with `Unavailable` when the node stops or is removed.
+/// Sends the status once. Like all streams, the call ends with `Unavailable` when the node stops or is removed.
 pub(crate) async fn watch(api: Arc<Api>, requests: Requests, answers: ResponseSender) -> Result<(), Status> {
     let status = status(&api, &requests.only().await?.0);
     answers.send(&HealthCheckResponse { status: status.into() });

@@ -55,17 +55,17 @@ pub(crate) async fn delete(
     }
 }
 
-/// Answers a `Txn` call.
+/// Handles a `Txn` call.
 pub(crate) async fn transact(exchange: Exchange) -> Response<Outgoing> {
     exchange.unary(transaction).await
 }
 
-/// Converts a transaction that etcd has already admitted, whatever its limits were.
+/// Converts a transaction that etcd has already accepted, without enforcing the operation limit.
 pub(crate) fn admitted_transaction(request: &TxnRequest) -> Option<Transaction<'_>> {
     operation::transaction(request, usize::MAX).ok()
 }
 
-/// Applies `--max-request-bytes`, with the errors of etcd.
+/// Enforces `--max-request-bytes`, returning the same errors as etcd.
 fn check_length(call: &Call, request: &impl Message, writes: bool) -> Result<(), Status> {
     let Some(limit) = call.api.service.parts().request_limits.max_request_bytes else { return Ok(()) };
     let (found, most) = (request.encoded_len(), limit + RequestLimits::SLACK_BYTES);
@@ -76,7 +76,7 @@ fn check_length(call: &Call, request: &impl Message, writes: bool) -> Result<(),
     if writes && found > limit { Err(errors::too_large()) } else { Ok(()) }
 }
 
-/// Reads a range in one piece.
+/// Reads a range in a single transaction, without paging.
 async fn range_in_transaction(mut call: Call, request: RangeRequest) -> Result<RangeResponse, Status> {
     let read = Transaction::of(Operation::Read(operation::query_in_transaction(&request)?));
     let mut served =
@@ -114,7 +114,7 @@ pub(crate) async fn compact(
     let was_full = call.api.service.take_was_full();
     match served.answer {
         Outcome::Done => Ok(CompactionResponse { header: Some(served.header) }),
-        // The leader compacts a full store by itself. The operator's usual compaction must not fail then.
+        // The leader auto-compacts a full store. Report success if that preempted the operator's compaction.
         Outcome::Compacted { .. } if was_full => Ok(CompactionResponse { header: Some(served.header) }),
         // A store that was never compacted has nothing to remove before its first revision.
         Outcome::Compacted { oldest: 1 } if request.revision >= 0 => {
@@ -143,7 +143,6 @@ pub(crate) fn pair(record: Record) -> mvccpb::KeyValue {
     key_value(record.key, record.value, record.meta)
 }
 
-/// Creates an etcd key-value pair.
 pub(crate) fn key_value(key: Bytes, value: Bytes, meta: KeyMeta) -> mvccpb::KeyValue {
     mvccpb::KeyValue {
         key,

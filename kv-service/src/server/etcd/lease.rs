@@ -101,8 +101,8 @@ pub(crate) async fn keep_alive(
         for (lease, result) in leases.iter().zip(renewed.results) {
             let ttl = match result {
                 Renewed::Done { ttl_ms } => seconds(ttl_ms).max(MIN_LEASE_TTL_SECONDS),
-                // An error would end the stream, and the other leases on it could expire. With the time 0, the client
-                // stops renewing only this lease.
+                // Report a TTL of 0, so that the client stops renewing only this lease. An error would end the stream,
+                // and its other leases could expire.
                 Renewed::Denied(AccessError::Denied) if has_renewed => 0,
                 Renewed::Denied(error) => return Err(api.refused(&Refusal::Access(error))),
                 Renewed::Unknown => 0,
@@ -116,7 +116,7 @@ pub(crate) async fn keep_alive(
 struct RenewalQueue {
     leases: VecDeque<u64>,
     memory: Share,
-    /// The result of the stream, after its last request.
+    /// Set when the request stream ends or fails.
     end: Option<Result<(), Status>>,
 }
 
@@ -149,7 +149,8 @@ pub(crate) async fn time_to_live(
     let mut memory = Vec::new();
     let (mut after, mut bytes) = (if request.keys { Vec::new() } else { AFTER_ALL_KEYS.to_vec() }, 0);
     loop {
-        // The position is not part of the client's request. A follower has four copies of it while it forwards.
+        // Charge for the paging cursor, which is not part of the client's request. A forwarding follower holds four
+        // copies.
         let _position = call.api.client.memory.charge(Use::Running, 4 * after.len());
         let body = Body::Lease { lease: request.id.cast_unsigned(), after };
         let Served { answer, data, header } = call.ask(body).await?;
@@ -163,7 +164,7 @@ pub(crate) async fn time_to_live(
         if !request.keys {
             return Ok(response);
         }
-        // If still charged as a response, this page could take the memory that the next page waits for.
+        // Copy the page to release its response memory, which the next page might otherwise wait for.
         let data = Bytes::copy_from_slice(&data);
         memory.push(call.api.reserve(Use::Pages, 3 * data.len())?);
         let mut keys = Reader::new(&data);

@@ -37,13 +37,13 @@ use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 
-/// Whether a path of gRPC or JSON belongs to these calls.
+/// Whether a gRPC or JSON path belongs to the lock or election service.
 pub(crate) fn serves(path: &str) -> bool {
     ["/v3lockpb.", "/v3electionpb.", "/lock/", "/election/"].iter().any(|service| path.contains(service))
 }
 
-/// In etcd, each error of these calls has the code `Unknown`, so clients tell them apart by their texts. A temporary
-/// error keeps its code, with which clients repeat the call or log in again.
+/// Changes the error code to `Unknown`, which etcd uses for all lock and election errors; clients match on the text.
+/// Temporary errors keep their code, so that clients know to retry or reauthenticate.
 pub(crate) fn as_in_etcd(status: Status) -> Status {
     let is_temporary = errors::is_temporary(&status)
         || [Code::DeadlineExceeded, Code::Unauthenticated].contains(&status.code);
@@ -113,8 +113,8 @@ pub(crate) async fn observe(
     }
 }
 
-/// Sends the current leader of an election and its changes, until a step fails. `sent` is the revision of the last
-/// value that the client has got. It waits for the client only between two reads, when it holds no results.
+/// Streams an election's current leader and later changes, until an error occurs. `sent` is the revision of the last
+/// value sent. Waits for the client only between reads, when no results are held in memory.
 async fn follow(
     api: &Arc<Api>,
     name: &[u8],
@@ -148,8 +148,8 @@ async fn follow(
     }
 }
 
-/// Whether a call that stays open continues after this error. After a compaction (`OutOfRange`), it reads the current
-/// state again.
+/// Whether a long-running call should retry after this error. After a compaction (`OutOfRange`), the retry rereads the
+/// current state.
 fn is_repeatable(status: &Status) -> bool {
     errors::is_temporary(status) || status.code == Code::OutOfRange
 }

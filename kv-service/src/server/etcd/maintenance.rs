@@ -64,12 +64,12 @@ pub(crate) const fn alarm_type(kind: AlarmKind) -> AlarmType {
     }
 }
 
-/// Lists, raises or clears alarms. The response contains the alarms that the request concerns.
+/// Lists, raises or clears alarms, and returns the matching alarms.
 pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     if request.action() != AlarmAction::Get {
         call.api.check_operator().await?;
     }
-    // A node without a leader lists the alarms that it knows.
+    // Without a leader, fall back to the local state.
     if call.api.service.has_leader() {
         call.catch_up().await?;
     }
@@ -95,11 +95,12 @@ pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
     Ok(AlarmResponse { header, alarms: alarms.into_iter().map(member).collect() })
 }
 
-/// etcd sends this request through its log, so `etcdctl endpoint health` learns from it whether writes complete.
+/// Also fails if writes are stalled. `etcdctl endpoint health` relies on this, because etcd commits the request to its
+/// log.
 async fn list_alarms(call: &Call) -> Result<Vec<Alarm>, Status> {
     let service = &call.api.service;
     let alarms = if call.api.take_health_check() { service.own_alarms() } else { service.alarms() };
-    // An alarm can be the reason why writes do not complete, so the operator must see it.
+    // Skip the write check if there are alarms: they may explain the stall, so the operator must see them.
     if alarms.is_empty()
         && service.has_leader()
         && let Err(stalled @ WriteCheckError::Stalled) = service.check_writes(call.deadline).await
@@ -155,7 +156,7 @@ pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse, Sta
 /// revision.
 pub(crate) async fn hash_kv(mut call: Call, request: HashKvRequest) -> Result<HashKvResponse, Status> {
     let revision = u64::try_from(request.revision).unwrap_or(0);
-    // The service waits for a future revision, and etcd refuses it.
+    // Reject a future revision here, as etcd does. The service would wait for it.
     if request.revision > call.header().await?.revision {
         call.api.check_operator().await?;
         call.catch_up().await?;
@@ -168,7 +169,7 @@ pub(crate) async fn hash_kv(mut call: Call, request: HashKvRequest) -> Result<Ha
     let Answer::Hash { hash, revision, oldest } = served.answer else { return Err(unexpected()) };
     Ok(HashKvResponse {
         header: Some(served.header),
-        // JSON leaves out the number 0, which is the hash of an empty store.
+        // An empty store hashes to 0, which JSON would omit, so report 1 instead.
         hash: (hash as u32).max(1),
         // etcd reports -1 before the first compaction.
         compact_revision: if oldest > 1 { oldest.cast_signed() } else { -1 },

@@ -1,6 +1,6 @@
 //! Sends a [backup](crate::backup::format) of the store, to etcd clients and to `kvctl snapshot save`.
 //!
-//! Only the call `Snapshot` can send etcd's format. `GET /snapshot`, which `kvctl` uses, always sends ours.
+//! Only the `Snapshot` call can send etcd's format. `GET /snapshot`, which `kvctl` uses, always sends the native format.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::WithoutLeader;
 
-/// A backup that another thread writes in parts.
+/// A backup that a background thread produces in chunks.
 struct Download {
     length: u64,
     has_etcd_format: bool,
@@ -64,8 +64,7 @@ impl Download {
         Ok(Self { length, has_etcd_format, parts, writing })
     }
 
-    /// Passes each part to `pass`, with the number of bytes that follow it. Waits while the client
-    /// does not read.
+    /// Calls `pass` with each chunk and the number of bytes remaining. Pauses while the client is not reading.
     async fn pass_on(mut self, answers: &ResponseSender, pass: impl Fn(Vec<u8>, u64)) -> Result<(), Status> {
         let mut left = self.length;
         while let Some(part) = self.parts.recv().await {
@@ -92,7 +91,7 @@ fn failed(error: &io::Error) -> Status {
     Status::new(Code::Internal, format!("the snapshot cannot be written: {error}"))
 }
 
-/// Answers a `Snapshot` call with the parts of a backup.
+/// Handles a `Snapshot` call by streaming a backup in chunks.
 pub(crate) async fn stream(
     api: Arc<Api>,
     mut requests: Requests,
@@ -102,7 +101,7 @@ pub(crate) async fn stream(
     // etcd's runbook for quorum loss starts by saving a snapshot from a surviving member, which has no leader.
     let download =
         Download::start(&api, api.service.parts().config.etcd_snapshots, WithoutLeader::SavesOwnLog).await?;
-    // etcd does not count the hash, which is the last part.
+    // As in etcd, `remaining_bytes` excludes the trailing hash.
     let uncounted = if download.has_etcd_format { HASH_BYTES } else { 0 };
     let pass = |part, left: u64| {
         let remaining_bytes = left.saturating_sub(uncounted);
@@ -136,8 +135,8 @@ pub(crate) async fn file(api: &Api, query: Option<&str>) -> Response<Outgoing> {
     response
 }
 
-/// Answers `kvctl doctor` with a JSON list of the users who could not log in to an etcd that restores a snapshot of
-/// this node. The list is empty if the node sends no snapshots for etcd.
+/// Returns a JSON list, for `kvctl doctor`, of the users who would be locked out if this node's snapshot were restored
+/// into etcd. The list is empty unless etcd-format snapshots are enabled.
 pub(crate) async fn locked_out_users(api: &Api) -> Response<Outgoing> {
     if api.check_operator().await.is_err() {
         return text(StatusCode::FORBIDDEN, "only the root role may list the users\n");

@@ -4,8 +4,8 @@
 //! Invariant (whole revisions): all changes of one revision are in one response, unless the client
 //! accepts fragments, which split a revision over several responses.
 //!
-//! Invariant (true progress): a client resumes after the revision of a progress report. So a report names a
-//! revision only if all changes through it were sent, and never one before the start or the last change of a watch.
+//! Invariant (true progress): clients resume after the revision in a progress report, so a revision is reported only once
+//! all changes up to it were sent. It is never lower than a watch's start revision or last sent event.
 
 mod events;
 mod long_revision;
@@ -52,19 +52,17 @@ const NO_WATCH: i64 = -1;
 /// Requests, each with its reserved memory.
 type Batch = Vec<(RequestUnion, Share)>;
 
-/// A stream of watches.
 struct Stream {
     api: Arc<Api>,
     answers: ResponseSender,
     inbox: Arc<Inbox>,
     open: Open,
-    /// The newest revision that the stream has read. The feed of the notifier can be older.
+    /// The newest revision that the stream has read. The notifier's feed may lag behind it.
     revision: u64,
     /// The memory that the next changes need.
     needed_bytes: usize,
 }
 
-/// The open watches of a stream.
 #[derive(Default)]
 struct Open {
     watchers: BTreeMap<i64, Box<Watcher>>,
@@ -72,7 +70,7 @@ struct Open {
     wants_progress: Option<ProgressRequest>,
 }
 
-/// A request for a progress report, which the stream has not answered yet.
+/// A pending request for a progress report.
 #[derive(Clone, Copy)]
 struct ProgressRequest {
     /// The revision of the node when the request arrived.
@@ -96,8 +94,8 @@ pub(crate) async fn serve(
         stream.answer_progress_request();
         let check_at = stream.open.wants_progress.map(|request| request.check_at);
         if confirming.is_none() && !waiting.is_empty() {
-            // A separate task keeps the read from holding a slot in the node's queue while a delivery waits for the
-            // client.
+            // Confirm in a separate task. Otherwise the read would hold a slot in the node's queue whenever this task is
+            // blocked on a slow client.
             let confirmed = confirm(Arc::clone(&stream.api), stream.answers.clone(), mem::take(&mut waiting));
             confirming = Some(Box::pin(stream.api.service.workers().run(confirmed)));
         }
@@ -122,8 +120,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Serves a stream whose token is invalid. As in etcd, each watch is refused by a response, after which jetcd logs in
-/// again. It would close its watcher for good if the stream ended with that error.
+/// Serves a stream whose token is invalid. As in etcd, each watch is cancelled individually, which makes jetcd
+/// reauthenticate. Failing the whole stream would make jetcd close its watcher permanently.
 pub(crate) async fn refuse_token(
     api: Arc<Api>,
     mut requests: Requests,
@@ -144,14 +142,14 @@ pub(crate) async fn refuse_token(
                 answers.send(&refusal);
             }
         }
-        // An end of the stream would reach the listeners of jetcd as the end of the watch.
+        // Keep the stream open, or jetcd would tell its listeners that the watch has ended.
         pending().await
     };
     timeout(RESTRICTED_CONNECTION_TIMEOUT, refuse).await.unwrap_or_else(|_| Err(errors::login_ended()))
 }
 
-/// Waits until the node can handle `batch`. New watches start after all acknowledged writes, and one read confirms
-/// that for all of them. Without a leader, they start after the changes that this node has applied, as in etcd.
+/// Waits until the node can handle `batch`. One linearizable read ensures that all its new watches start after every
+/// acknowledged write. Without a leader, they start after the locally applied changes, as in etcd.
 async fn confirm(api: Arc<Api>, answers: ResponseSender, batch: Batch) -> Batch {
     answers.ready(0).await;
     if batch.iter().any(|(request, _)| matches!(request, RequestUnion::CreateRequest(_))) {
@@ -171,7 +169,7 @@ impl Stream {
         Some(header(&self.api, revision))
     }
 
-    /// Handles requests in their order. A new watch is registered at the revision of its response.
+    /// Handles requests in order. A new watch is registered at the revision reported in its response.
     async fn handle(&mut self, mut batch: Batch) {
         let Self { api, answers, inbox, open, revision, .. } = self;
         let _permit = api.service.permit(&api.client, Work::Watch).await;
@@ -217,7 +215,7 @@ impl Stream {
             sleep(FAILED_STEP_BACKOFF).await;
             return Ok(());
         };
-        // The changes can be newer than a logout for which this task has not been woken yet.
+        // Recheck the login: these changes may follow a logout that this task has not noticed yet.
         if self.api.is_logged_out(&self.api.service.access()) {
             return Err(errors::login_ended());
         }
@@ -228,7 +226,7 @@ impl Stream {
             self.send(watcher, found, &mut responses, &mut long)?;
         }
         responses.send(&self.answers);
-        // A long revision waits for the client. It comes last, so that the stream holds no other changes meanwhile.
+        // Send oversized revisions last, so that no other changes stay in memory while they wait for the client.
         for (mut watcher, long) in long {
             let response = WatchResponse { header, watch_id: watcher.id, ..Default::default() };
             let (api, answers, fragments) = (&self.api, &self.answers, watcher.accepts_fragments);
@@ -240,7 +238,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Sends what a watch has found, or adds it to `responses` or `long`.
+    /// Sends the result of a watch's read, or queues it in `responses` or `long`.
     fn send(
         &mut self,
         mut watcher: Box<Watcher>,
@@ -308,7 +306,7 @@ impl Stream {
         self.open.wants_progress = None;
     }
 
-    /// Reports the progress of the watches that have asked for reports, and have sent nothing since the last call.
+    /// Sends a progress report for each watch that requested them and has been idle since the last call.
     fn report_idle_watches(&mut self) {
         for watcher in self.open.watchers.values_mut() {
             if let Some(revision) = watcher.idle_progress().filter(|_| self.answers.backpressure().is_ready())

@@ -75,11 +75,11 @@ pub(super) struct Row {
     grpc_path: &'static str,
     /// The paths of the call in the JSON API, after `/v3/`.
     json_paths: &'static [&'static str],
-    /// The label `grpc_type` of the metrics.
+    /// The value of the `grpc_type` metric label.
     kind: &'static str,
     pub(super) needs_login: bool,
     is_for_operators: bool,
-    /// How the memory of the call counts between its request and its response.
+    /// The memory category that the call is charged to while it runs.
     running: Use,
     pub(super) handler: fn(Exchange) -> Route,
 }
@@ -104,14 +104,14 @@ const fn grpc_only(grpc_path: &'static str, handler: fn(Exchange) -> Route) -> R
     row(grpc_path, &[], handler)
 }
 
-/// Counts the start of a call, if `path` is the gRPC path of one.
+/// Records the start of a call in the metrics, if `path` is a known gRPC method.
 pub(super) fn count_start(calls: &GrpcCalls, path: &str) -> Option<GrpcCall> {
     let (number, row) = CALLS.iter().enumerate().find(|(_, row)| row.grpc_path == path)?;
     let call = calls.start(number, row.grpc_path, row.kind);
     Some(if row.running == Use::Open { call.without_duration() } else { call })
 }
 
-/// Whether `path` is the gRPC path of a call that is not unary.
+/// Whether `path` is a streaming gRPC method.
 pub(super) fn is_stream(path: &str) -> bool {
     Row::of_grpc(path).is_some_and(|row| row.kind != "unary")
 }
@@ -123,7 +123,7 @@ pub(super) fn json_call(path: &str) -> Option<&str> {
     ["/v3/", "/v3beta/", "/v3alpha/"].into_iter().find_map(|version| path.strip_prefix(version))
 }
 
-/// How the memory of a request to `path` counts until its response.
+/// The memory category that a request to `path` is charged to while it runs.
 pub(super) fn running_use(path: &str) -> Use {
     json_call(path).map_or_else(|| Row::of_grpc(path), Row::of_json).map_or(Use::Running, |row| row.running)
 }
@@ -139,7 +139,7 @@ impl Row {
         Self { is_for_operators: true, ..self }
     }
 
-    /// Marks a call that can wait indefinitely, and so must not delay the further requests of its connection.
+    /// Marks a call that can wait indefinitely, and so must not block later requests on its connection.
     const fn waiting(self) -> Self {
         Self { running: Use::Open, ..self }
     }

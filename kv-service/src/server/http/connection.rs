@@ -31,8 +31,7 @@ pub(crate) enum Version {
     Http2,
 }
 
-/// Serves a client until the client closes the connection. If the node stops, the function returns
-/// after all open calls were answered.
+/// Serves a client until it disconnects. On shutdown, returns once all in-flight calls have completed.
 ///
 /// # Errors
 /// The connection has failed, or the client has violated the protocol.
@@ -50,7 +49,7 @@ pub(crate) async fn serve(
     serve_with(stream, first, version, resources, stopping, answer).await
 }
 
-/// Like [`serve`], with any handler.
+/// Like [`serve`], but with a custom handler.
 pub(crate) async fn serve_with<F: Future<Output = Response<Outgoing>>>(
     stream: BoxStream,
     first: BytesMut,

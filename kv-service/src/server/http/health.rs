@@ -1,4 +1,4 @@
-//! The probes `/livez`, `/readyz` and `/health`, with the checks and parameters of etcd.
+//! The `/livez`, `/readyz` and `/health` probes, with the same checks and parameters as in etcd.
 
 use std::sync::Arc;
 
@@ -18,12 +18,12 @@ use crate::store::AlarmKind;
 
 #[derive(Clone, Copy)]
 enum Check {
-    /// The consensus thread answers. This check reads no key, because a restart does not help a node that waits for
-    /// its cluster or loads a snapshot.
+    /// The consensus thread is responsive. No key is read, because that would fail while the node is waiting for its
+    /// cluster or loading a snapshot, and a restart would not help.
     Alive,
     NoCorruption,
     SerializableRead,
-    /// The node reaches the leader, for reads and for writes, and both apply their pending entries.
+    /// Reads and writes can reach the leader, and both this node and the leader are applying their pending entries.
     LinearizableRead,
     Voter,
 }
@@ -38,7 +38,6 @@ const READYZ: &[(&str, Check)] = &[
 ];
 
 impl Check {
-    /// The error is the reason why the check fails.
     async fn run(self, call: &mut Call) -> Result<(), String> {
         let service = &call.api.service;
         let require = |holds: bool, reason: &str| holds.then_some(()).ok_or_else(|| reason.to_owned());
@@ -63,7 +62,7 @@ impl Check {
     }
 }
 
-/// Answers a request for whose path [`is_probe`] is true. Probes need no login.
+/// Handles a request whose path satisfies [`is_probe`]. Probes need no authentication.
 pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
     if request.method() != Method::GET {
         let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
@@ -121,7 +120,7 @@ async fn health(call: &mut Call, query: &str) -> Result<(), String> {
     check.run(call).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
 }
 
-/// The values of a parameter. No name or value that has a meaning here needs escapes.
+/// The values of a query parameter. Skips percent-decoding, which no supported name or value needs.
 fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.filter_map(move |(found, value)| (found == name).then_some(value))

@@ -1,7 +1,7 @@
 //! Serves an HTTP/2 connection. `[RFC 9113]`
 //!
-//! One task reads the frames, runs the handlers of all calls, and writes their responses with one system call. Each
-//! call and each waiting byte counts towards the memory budget. ADR 0026 states why the node uses no library for this.
+//! One task reads the frames, runs all call handlers, and writes their responses with one system call. All calls and
+//! buffered bytes count towards the memory budget. ADR 0026 explains why the node does not use an HTTP/2 library.
 
 mod discarded;
 mod frames;
@@ -41,7 +41,7 @@ use frames::Violation;
 pub(crate) use session::Resources;
 use session::Session;
 
-/// Serves a client until it closes the connection. If the node stops, returns after all open calls were answered.
+/// Serves a client until it disconnects. On shutdown, returns once all in-flight calls have completed.
 ///
 /// # Errors
 /// The connection has failed, or the client has violated the protocol.
@@ -83,7 +83,8 @@ pub(super) async fn serve<F: Future<Output = Response<Outgoing>>>(
                 let session = &mut connection.session;
                 account.end_stalled_streams(session.waits_for_window(), |time, bytes| session.end_stalled(time, bytes));
             }
-            // A step limits its own work. tokio's limit would make the later calls of each step wait without progress.
+            // Opt out of tokio's cooperative budget, which would starve the later calls in a step. `step` bounds its own
+            // work.
             step = unconstrained(poll_fn(|context| connection.step(context))) => match step? {
                 Step::Busy => yield_now().await,
                 Step::Left => return Ok(()),
@@ -112,10 +113,10 @@ struct Connection<A, F> {
     needs_input: bool,
     /// Whether the socket may hold bytes that need a flush.
     is_writing: bool,
-    /// The memory of the frames that wait.
+    /// The memory charged for buffered frames.
     buffers: Share,
     silent_intervals: u8,
-    /// Wakes a connection that owes a window update. Cancelled requests end without waking it.
+    /// Timer for retrying a deferred window update, because cancelled requests do not wake the connection.
     window_check: Option<Pin<Box<Sleep>>>,
 }
 
@@ -159,7 +160,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
         if self.window_check.as_mut().is_some_and(|check| check.as_mut().poll(context).is_ready()) {
             return Poll::Ready(Ok(Step::Busy));
         }
-        // A waiting connection keeps no empty buffers.
+        // Free unused buffer capacity before going idle.
         self.input = BytesMut::from(&self.input[..]);
         let output = &mut self.session.out.bytes;
         if output.is_empty() {
@@ -169,12 +170,12 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
         Poll::Pending
     }
 
-    /// Frames such as pings cause output without a window, so the node stops reading from a client that does not read.
+    /// Pauses reading while output is backed up, because replies to frames such as PING bypass flow control.
     fn may_read(&self) -> bool {
         self.session.out.bytes.len() < 4 * MAX_HTTP2_OUTPUT_BYTES
     }
 
-    /// Reads until the socket has no more bytes, or the buffer is full. Returns `false` at the end of the socket.
+    /// Reads until the socket would block or the buffer is full. Returns `false` at EOF.
     fn read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
         self.input.reserve(READ_BUFFER_BYTES.saturating_sub(self.input.len()));
         while self.input.len() < READ_BUFFER_BYTES {
@@ -202,7 +203,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Conn
         let has_read = std::mem::take(&mut self.session.has_read);
         self.silent_intervals += 1;
         match self.silent_intervals {
-            // The kernel accepts more bytes only after the client has read a third of its buffer, which can take minutes.
+            // Count this as progress although the write is blocked: the socket becomes writable only after a third of its
+            // buffer has drained, which can take minutes.
             ..=1 if self.is_writing && has_read => self.session.note_progress(),
             ..=1 => {}
             2 => self.session.out.ping(),

@@ -1,4 +1,4 @@
-//! Serves the reads of the key browser, `kvctl ls` and `kvctl history`, as [JSON](kv_client::browsing).
+//! Serves [JSON](kv_client::browsing) reads for the key browser, `kvctl ls` and `kvctl history`.
 
 mod origin;
 mod pages;
@@ -21,10 +21,10 @@ use crate::service::{Use, Work};
 
 const DEFAULT_ROWS: u64 = 100;
 
-/// A read that accepts stale data waits this long for the leader.
+/// How long to wait for the leader before falling back to a stale read.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Covers the longest page of keys. A value needs its own reservation.
+/// Memory reserved per request, enough for the largest page of keys. Values are reserved separately.
 const PAGE_BYTES: usize = 512 << 10;
 
 #[derive(Clone, Copy)]
@@ -113,8 +113,8 @@ async fn perform(api: &Arc<Api>, read: Read, query: &str) -> Result<bytes::Bytes
     page.await.unwrap_or_else(|_stopped| Err(errors::stopped()))
 }
 
-/// Waits until the node has all acknowledged writes. Returns whether it serves its own state instead, as for a
-/// serializable read.
+/// Waits until the node has applied all acknowledged writes. Returns `true` if it fell back to possibly stale local
+/// state, as in a serializable read.
 async fn synchronize(api: &Arc<Api>, accepts_stale: bool) -> Result<bool, Status> {
     let mut call = Call::within(api);
     if !accepts_stale {

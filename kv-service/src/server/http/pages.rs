@@ -1,4 +1,4 @@
-//! Answers the GET requests of operators and their tools: version, metrics, backups, `/top` and `/ui`.
+//! Serves the GET endpoints for operators and their tools: version, metrics, backups, `/top` and `/ui`.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use crate::server::rpc::body::Incoming;
 use crate::server::rpc::framing::Encoding;
 use crate::server::rpc::responses::{Outgoing, text};
 
-/// Marks the repeated requests of an open page.
+/// Marks the web UI's background polling requests.
 const POLL_HEADER: &str = "kvd-poll";
 
-/// Answers an HTTP GET request.
+/// Handles an HTTP GET request.
 pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Response<Outgoing> {
     let (path, client) = (request.uri().path(), Arc::clone(&api.client));
     if let Some(refusal) = rebinding::refusal(&api, path, request.headers()) {
@@ -39,7 +39,8 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
             Err(mut refused) => {
                 client.count_calls(UserId::NONE, 1, Instant::now());
                 if request.headers().contains_key(POLL_HEADER) {
-                    // A challenge would hold the poll behind a password dialog, and the page would blame the node.
+                    // Omit the challenge: a password dialog would block the poll, and the UI would report the node as
+                    // unresponsive.
                     refused.headers_mut().remove(WWW_AUTHENTICATE);
                 }
                 return refused;
@@ -48,7 +49,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
     };
     api.client.count_calls(api.user, 1, Instant::now());
     if path == "/metrics" {
-        // The page counts the open files, one by one.
+        // Collecting metrics can be slow, because it enumerates the open files.
         leave_consensus_thread().await;
     }
     match path {
@@ -99,7 +100,7 @@ fn prefers_open_metrics(headers: &HeaderMap) -> Option<bool> {
         let weights = matching.map(|mut parts| parts.find_map(|part| part.strip_prefix("q=")?.parse().ok()));
         weights.map(|weight| weight.unwrap_or(1.0)).reduce(f32::max)
     };
-    // The most specific range decides. Of two equal weights, the more specific one wins.
+    // Each format takes its weight from the most specific matching media range. Specificity also breaks ties.
     let rank = |names: [&str; 3]| {
         let found =
             names.into_iter().zip([2, 1, 0]).find_map(|(name, detail)| Some((weight_of(name)?, detail)));

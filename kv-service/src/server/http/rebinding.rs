@@ -13,10 +13,10 @@ use crate::server::rpc::Api;
 use crate::server::rpc::policy::host;
 use crate::server::rpc::responses::{Outgoing, text};
 
-/// Returns the refusal of a request for keys or for a backup.
+/// Returns an error response if a request for keys or a backup must be rejected.
 pub(super) fn refusal(api: &Api, path: &str, headers: &HeaderMap) -> Option<Response<Outgoing>> {
     let is_for_keys = path.starts_with("/ui/keys");
-    // Scripts download backups under any name of the node.
+    // For backups, check only browsers, because scripts may use any hostname for the node.
     let is_guarded = is_for_keys || (path == "/snapshot" && is_browser(headers));
     if !is_guarded || headers.contains_key(TOOL_HEADER) {
         return None;
@@ -49,7 +49,8 @@ fn is_own_host(api: &Api, host: &str) -> bool {
         || urls.iter().any(is_advertised)
 }
 
-/// PowerShell also calls itself Mozilla, and Node.js accepts the language `*`.
+/// Detects browsers. Excludes PowerShell, whose user agent also says Mozilla, and Node.js, which sends `Accept-Language:
+/// *`.
 fn is_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     let has_language = headers.get(ACCEPT_LANGUAGE).is_some_and(|language| language != "*");

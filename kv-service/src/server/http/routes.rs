@@ -1,4 +1,4 @@
-//! Selects the handler of an HTTP request: a page, or a call of the etcd API.
+//! Routes an HTTP request to a page or an etcd API handler.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,13 +22,14 @@ use crate::server::rpc::responses::{Outgoing, text};
 use crate::server::rpc::status::Status;
 use crate::server::rpc::{Api, Scope, errors, login};
 
-/// Answers an HTTP request.
+/// Handles an HTTP request.
 pub(super) fn answer(
     api: Arc<Api>,
     version: Version,
     request: Request<Incoming>,
 ) -> impl Future<Output = Response<Outgoing>> {
-    // DNS rebinding needs a browser, which uses HTTP/2 only with TLS. Probes reveal no data, and use any address.
+    // Only plaintext HTTP/1 is open to DNS rebinding, because browsers use HTTP/2 only over TLS. Probes are exempt: they
+    // reveal no data, and may use any address.
     let checks_host = version == Version::Http1
         && !api.connection.is_encrypted()
         && api.scope != Scope::Monitoring
@@ -48,7 +49,7 @@ pub(super) fn answer(
     route.follow()
 }
 
-/// Answers a web page that may call the node, with the headers of CORS.
+/// Handles a request from an allowed origin, and adds the CORS headers.
 async fn cross_origin(api: Arc<Api>, request: Request<Incoming>, origin: HeaderValue) -> Response<Outgoing> {
     let mut response = match request.method() == Method::OPTIONS {
         true => text(StatusCode::OK, ""),
@@ -100,7 +101,7 @@ fn select(api: Arc<Api>, request: Request<Incoming>) -> Route {
                 Err(refusal) if login::token(request.headers()).is_some() => {
                     encoding(is_json).failed(&errors::refused(&refusal))
                 }
-                // Without a leader, a client with a certificate still gets what an anonymous client gets.
+                // Even without a leader, a client with a certificate keeps at least anonymous access.
                 _ => call(api, request).follow().await,
             }
         }),
@@ -116,7 +117,7 @@ fn not_found() -> Route {
     answered(text(StatusCode::NOT_FOUND, "Not Found\n"))
 }
 
-/// Answers a client of etcd's v2 API, which shows `message` and `cause`. The status is that of an etcd without this API.
+/// Rejects a v2 API request with 404, as etcd does when v2 is disabled. v2 clients display `message` and `cause`.
 fn no_v2() -> Response<Outgoing> {
     let error = json!({
         "message": "kvd does not serve the v2 API of etcd",
@@ -135,7 +136,7 @@ fn call(api: Arc<Api>, request: Request<Incoming>) -> Route {
         None => (Encoding::Grpc, Row::of_grpc(path)),
     };
     if encoding == Encoding::Json && api.certificate_user().is_some() && api.service.access().is_enabled() {
-        // etcd refuses these calls, so a certificate must not gain rights here.
+        // Reject the call as etcd does, so that a certificate grants no more access here than there.
         let reason =
             "the JSON gateway does not accept a CommonName as the user: use a certificate without one\n";
         return answered(text(StatusCode::BAD_REQUEST, reason));

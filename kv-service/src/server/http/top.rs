@@ -18,13 +18,13 @@ pub(super) async fn answer(api: &Api, query: Option<&str>) -> Response<Outgoing>
             return text(StatusCode::FORBIDDEN, "only the root role may see the prefixes and the clients\n");
         }
         Err(_) => {
-            return text(StatusCode::SERVICE_UNAVAILABLE, "the node cannot check the user now: retry\n");
+            return text(StatusCode::SERVICE_UNAVAILABLE, "the node cannot check permissions right now: try again\n");
         }
     }
     let limit = query.and_then(|query| query.split('&').find_map(|part| part.strip_prefix("limit=")));
     let Ok(rows @ 1..=MAX_TOP_ROWS) = limit.map_or(Ok(DEFAULT_TOP_ROWS), str::parse) else {
         const _: () = assert!(MAX_TOP_ROWS == 100, "the message names the limit");
-        return text(StatusCode::BAD_REQUEST, "the limit is invalid (expected 1 to 100)\n");
+        return text(StatusCode::BAD_REQUEST, "the limit must be between 1 and 100\n");
     };
     let (service, client) = (Arc::clone(&api.service), Arc::clone(&api.client));
     let report = api.service.workers().run(async move { service.top(&client, rows).await.to_string() });

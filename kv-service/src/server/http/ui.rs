@@ -1,4 +1,4 @@
-//! Serves the `/ui` page, which shows the cluster to its operator.
+//! Serves `/ui`, the cluster dashboard.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 const HTML: &str = "text/html; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The files of the page, with their types.
+/// Static assets: path, content type and contents.
 const FILES: [(&str, &str, &str); 20] = [
     ("/ui", HTML, include_str!("../../../ui/index.html")),
     ("/ui/app.js", SCRIPT, include_str!("../../../ui/app.js")),
@@ -67,7 +67,7 @@ pub(super) async fn answer(api: &Arc<Api>, path: &str) -> Response<Outgoing> {
     response
 }
 
-/// Makes a page work below a proxy's path prefix. The way to the root depends on whether `path` ends with a slash.
+/// Makes URLs relative, so that the page works behind a proxy's path prefix. A trailing slash in `path` adds one `../`.
 fn with_relative_urls(html: &str, path: &str) -> String {
     let root = "../".repeat(path.matches('/').skip(1).count());
     html.replace("=\"/ui", &format!("=\"{root}ui"))

@@ -20,7 +20,7 @@ use crate::service::{Account, Share, Use};
 /// Reserves memory for the frames of one connection, one frame after the other.
 pub(crate) struct Admission {
     account: Arc<Account>,
-    /// How the memory of a partly received frame counts.
+    /// The memory category for a partially received frame.
     arriving: Use,
     largest_frame: usize,
     state: State,
@@ -63,7 +63,7 @@ impl Admission {
         !self.is_waiting()
     }
 
-    /// Whether a frame waits for memory.
+    /// Whether a frame is waiting for memory.
     pub(crate) const fn is_waiting(&self) -> bool {
         matches!(self.state, State::Waiting(_))
     }

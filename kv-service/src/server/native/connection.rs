@@ -1,9 +1,8 @@
-//! The connection of one client. The task of the connection reads requests, passes them to the node, and writes the
-//! responses.
+//! A client connection. Its task reads requests, passes them to the node, and writes the responses.
 //!
-//! The task submits the requests from each socket read as one batch, and writes all available responses as one batch.
-//! The task stops reading if too many requests wait, or if there is no memory for the next request. It also stops
-//! reading if too many unsent bytes are queued for the client. In these cases, only this client has to wait.
+//! Requests from one socket read are submitted as a batch, and all ready responses are written as a batch. Reading pauses
+//! if too many requests are in flight, too many bytes are unsent, or there is no memory for the next request. This
+//! backpressure affects only this client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -158,7 +157,7 @@ impl Connection {
             }
             Event::Read(bytes) => {
                 self.read_at = Instant::now();
-                // A client that sends without a pause must not keep the thread.
+                // Yield, so that a client that sends continuously cannot monopolize the thread.
                 if bytes > IDLE_READ_BUFFER_BYTES {
                     tokio::task::yield_now().await;
                 }
@@ -280,7 +279,7 @@ impl View {
     }
 }
 
-/// Returns the limits for request frames and the length of the longest one, with room for `--max-request-bytes`.
+/// Returns the request frame limits and the maximum frame length, raised if needed to fit `--max-request-bytes`.
 fn request_frames(limits: RequestLimits, protocol: u16) -> (FrameLimits, usize) {
     let more = limits.message_bytes().saturating_sub(MAX_REQUEST_FRAME_BYTES);
     let head_bytes = frame_limits(protocol).head_bytes;

@@ -1,11 +1,10 @@
 //! Collects the responses of one connection until its task writes them.
 //!
-//! The task of the node produces many responses in one iteration of its loop. The node's task encodes each response
-//! directly into the buffer of the connection, and notifies the connection's task. So the connection's task runs only
-//! once for each iteration, and writes all responses with one system call.
+//! The node's task produces many responses per loop iteration, and encodes them directly into the connection's buffer.
+//! The connection's task then wakes once per iteration, and writes them all with one system call.
 //!
-//! Invariant (bounded-outbox): while more than [`MAX_UNREAD_BYTES`] wait for the client, the connection takes no
-//! requests. The memory budget limits the responses to the requests that already run.
+//! Invariant (bounded-outbox): the connection accepts no requests while more than [`MAX_UNREAD_BYTES`] are unsent.
+//! Responses to requests already in flight are bounded by the memory budget.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -51,7 +50,7 @@ pub(crate) struct View {
     pub(crate) waiting: usize,
     /// Whether the unsent responses exceed `MAX_UNREAD_BYTES`, because the client is not reading them.
     pub(crate) full: bool,
-    /// The time for the next call of [`Outbox::expire`]. If this time is `None`, no request waits.
+    /// When to call [`Outbox::expire`] next. `None` means that no request is pending.
     pub(crate) wake_at: Option<Instant>,
 }
 
@@ -167,9 +166,9 @@ impl State {
     }
 }
 
-/// Returns the error for a read whose value or key does not fit into a frame. Only wide transactions write such data.
+/// Returns an error if a read's value or key does not fit in a frame. Only writes under `Limits::WIDE` can be that large.
 fn excess(answer: &Answer, data: &[u8], limits: FrameLimits) -> Option<CommandError> {
-    /// The other fields of a head need fewer bytes than this.
+    /// Upper bound on the size of the head's other fields.
     const NUMBERS_BYTES: u32 = 128;
     let check = |field, bytes: &[u8], most: u32| {
         let (found, most) = (bytes.len() as u64, u64::from(most));

@@ -14,8 +14,7 @@ use super::waiting::Waiter;
 use crate::server::error::ConnectionError;
 use crate::service::{Caller, Reply, ReplySink, Request, RequestContext, Service, Share, Trace};
 
-/// Decodes a request and passes it to the service. `outbox` gets the response, at the latest when the timeout of the
-/// request has passed.
+/// Decodes a request and passes it to the service. The response reaches `outbox` by the request's deadline.
 ///
 /// # Errors
 /// Fails if the frame does not contain the id of a request, because the node cannot answer such a
@@ -35,7 +34,8 @@ pub(super) async fn take(
             return Ok(());
         }
     };
-    // Watches would occupy the few connections that remain for operators. The client continues on another node.
+    // Reject watches, which would tie up the few connections reserved for operators. The client fails over to another
+    // node.
     if matches!(body, protocol::Body::Watch(_)) && outbox.client().memory.is_restricted() {
         return Err(ConnectionError::NoMemory);
     }
@@ -56,7 +56,7 @@ pub(super) async fn take(
         RequestContext { began, deadline, caller, share },
     ) {
         Err(error) => refuse(id, BadRequest::Command(error)),
-        // A restricted connection can end at any time, which would leave the outcome of a write unknown.
+        // Reject writes that add data: a restricted connection may close at any time, leaving their outcome unknown.
         Ok(request) if outbox.client().memory.is_restricted() && request.growth().is_some() => {
             outbox.client().was_refused.store(true, Relaxed);
             outbox.answer_now(id, service.refused(Refusal::Busy));

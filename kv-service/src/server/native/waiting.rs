@@ -1,4 +1,4 @@
-//! The requests of one connection that wait for a response, with their timeouts.
+//! Tracks a connection's pending requests and their timeouts.
 //!
 //! All requests share one timer, [`Waiting::wake_at`]. The timer fires at or before the earliest deadline. It
 //! can fire early, because answering a request does not reset the timer. So answering a request needs only
@@ -10,12 +10,10 @@ use tokio::time::Instant;
 
 use crate::service::CallId;
 
-/// A waiting request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Waiter {
     /// The id that the client has chosen.
     pub(crate) id: u64,
-    /// The time at which the request expires.
     pub(crate) deadline: Instant,
     /// The refusal that the client receives if the request times out.
     pub(crate) then: Refusal,
@@ -43,18 +41,16 @@ impl Waiting {
         self.requests.remove(&call)
     }
 
-    /// Returns the request if it still waits.
+    /// Returns the request if it is still pending.
     pub(crate) fn get_mut(&mut self, call: CallId) -> Option<&mut Waiter> {
         self.requests.get_mut(&call)
     }
 
-    /// The number of waiting requests.
     pub(crate) fn len(&self) -> usize {
         self.requests.len()
     }
 
-    /// The time for the next call of [`expire`](Self::expire). If this time is `None`, no request
-    /// waits.
+    /// When to call [`expire`](Self::expire) next. `None` means that no request is pending.
     pub(crate) const fn wake_at(&self) -> Option<Instant> {
         self.wake_at
     }

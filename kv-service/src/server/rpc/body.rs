@@ -40,7 +40,7 @@ impl Incoming {
     }
 }
 
-/// The body of an HTTP/1 request, until its end.
+/// An HTTP/1 request body. Holds `None` once the body has ended.
 pub(crate) struct Http1Body(Option<hyper::body::Incoming>);
 
 impl From<hyper::body::Incoming> for Incoming {

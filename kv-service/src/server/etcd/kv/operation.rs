@@ -57,7 +57,7 @@ pub(super) fn transaction(request: &TxnRequest, most: usize) -> Result<Transacti
     })
 }
 
-/// Whether all operations are serializable reads. Unlike in etcd, comparisons alone are linearizable.
+/// Whether all operations are serializable reads. Unlike in etcd, a comparison-only transaction is linearizable.
 pub(super) fn is_serializable(request: &TxnRequest) -> bool {
     let is_one = |operation: &RequestOp| match &operation.request {
         Some(Request::RequestRange(range)) => range.serializable,
@@ -67,7 +67,7 @@ pub(super) fn is_serializable(request: &TxnRequest) -> bool {
     operations.peek().is_some() && operations.all(is_one)
 }
 
-/// Whether the transaction can fail in several ways, where the plain encoding might report a different error from etcd.
+/// Whether several errors could apply at once. The store then needs `TxnOptions::is_wide` to report the same one as etcd.
 pub(super) fn has_competing_errors(transaction: &Transaction<'_>) -> bool {
     let keeps = |operation: &Operation<'_>| {
         matches!(operation, Operation::Put(Put { value: None, .. } | Put { lease: None, .. }))
@@ -154,8 +154,8 @@ pub(super) fn query(request: &RangeRequest) -> Result<Query, Status> {
     }))
 }
 
-/// Whether etcd sorts only the first keys of the range, one more than the limit. It does so if a request has a sort
-/// target, but neither a sort order nor a filter.
+/// Whether etcd truncates the range to `limit + 1` keys before sorting. It does so if the request has a sort target, but
+/// neither a sort order nor a filter.
 pub(super) fn cuts_before_sorting(request: &RangeRequest) -> bool {
     let filters = [
         request.min_mod_revision,
@@ -170,7 +170,7 @@ pub(super) fn cuts_before_sorting(request: &RangeRequest) -> bool {
         && !request.count_only
 }
 
-/// Makes each range sort all its keys, as programs that were written for `kvd run` expect.
+/// Makes each range sort all its keys before applying the limit, as clients written for `kvd run` expect.
 pub(super) fn sort_before_cutting(request: &mut TxnRequest) {
     for operation in request.success.iter_mut().chain(&mut request.failure) {
         match &mut operation.request {
@@ -183,7 +183,7 @@ pub(super) fn sort_before_cutting(request: &mut TxnRequest) {
     }
 }
 
-/// Like [`query`], for a result that [`found`] converts.
+/// Like [`query`], but the result must be passed to [`found`], which finishes any sorting.
 pub(super) fn query_in_transaction(request: &RangeRequest) -> Result<Query, Status> {
     let mut query = query(request)?;
     if let Query::Range(range) = &mut query
@@ -195,7 +195,7 @@ pub(super) fn query_in_transaction(request: &RangeRequest) -> Result<Query, Stat
     Ok(query)
 }
 
-/// Completes a read that [`cuts_before_sorting`].
+/// Sorts the page and applies the limit, for a request where [`cuts_before_sorting`] is true.
 fn sort_and_cut(request: &RangeRequest, page: &mut Page) {
     page.records.sort_by(|left, right| match request.sort_target() {
         SortTarget::Key => left.key.cmp(&right.key),

@@ -1,4 +1,4 @@
-//! Refuses the transactions that etcd refuses because they change a key twice.
+//! Rejects transactions that modify a key twice, following etcd's rules.
 //!
 //! Two puts of a key always conflict. A put and a delete conflict too, with two exceptions: the delete has no upper
 //! bound, or the two are in sibling transactions and the put comes first.
@@ -26,7 +26,7 @@ type End<'a> = (&'a [u8], bool);
 #[derive(Default)]
 struct Writes<'a> {
     puts: BTreeSet<&'a [u8]>,
-    /// The deleted ranges by their first keys. They do not overlap.
+    /// The deleted ranges, indexed by start key. They do not overlap.
     deletes: BTreeMap<&'a [u8], End<'a>>,
 }
 

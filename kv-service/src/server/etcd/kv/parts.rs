@@ -19,12 +19,12 @@ use crate::server::rpc::errors::{invalid, too_many_operations, too_many_requests
 use crate::server::rpc::status::Status;
 use crate::service::{Account, Share, Use};
 
-/// The numbers of the Protobuf fields with the operations of a transaction, and with the transaction of an operation.
+/// Protobuf field numbers of `TxnRequest.success`, `TxnRequest.failure` and `RequestOp.request_txn`.
 const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
 const NESTED: u32 = 4;
 
-/// The request of a `Txn` call. JSON arrives decoded, because its reader has its own limit of parts.
+/// A `Txn` request. Protobuf is decoded later, but JSON is already decoded, because its parser has its own element limit.
 #[derive(Debug, Default, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Received {
@@ -34,7 +34,7 @@ pub(super) struct Received {
 }
 
 impl Received {
-    /// Returns the transaction, and the memory of its parts.
+    /// Returns the decoded transaction and the memory reserved for it.
     pub(super) async fn unpack(mut self, account: &Arc<Account>) -> Result<(TxnRequest, Share), Status> {
         let parts = count(&self.encoded, 1).ok_or_else(too_many_operations)? + count_decoded(&self.decoded);
         if parts > MAX_INLINE_TXN_PARTS {
@@ -84,7 +84,7 @@ impl Message for Received {
     }
 }
 
-/// Returns the fields that have a length. Ends at the first invalid field, where decoding fails too.
+/// Iterates over the length-delimited fields. Stops at the first invalid field, where decoding would also fail.
 fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         while message.has_remaining() {
@@ -99,7 +99,7 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     })
 }
 
-/// Returns the number of parts of an encoded transaction, or `None` if it has too many parts or levels.
+/// Counts an encoded transaction's parts. Returns `None` if there are too many, or the nesting is too deep.
 fn count(transaction: &[u8], depth: usize) -> Option<usize> {
     let add = |sum: usize, more| Some(sum + more).filter(|sum| *sum <= Limits::WIDE.operations);
     let mut sum = (depth <= Limits::WIDE.depth).then_some(0)?;
@@ -150,7 +150,7 @@ fn decode_operation(mut message: Bytes) -> Result<RequestOp, DecodeError> {
     Ok(operation)
 }
 
-/// Takes the bytes of a field that has a length.
+/// Consumes a length-delimited field.
 fn body(kind: WireType, message: &mut Bytes) -> Result<Bytes, DecodeError> {
     let mut body = Bytes::new();
     encoding::bytes::merge(kind, &mut body, message, DecodeContext::default())?;

@@ -53,7 +53,7 @@ enum RangeResult {
     Paged(Box<Paged>),
 }
 
-/// Answers a `Range` call.
+/// Handles a `Range` call.
 pub(crate) async fn range(exchange: Exchange) -> Response<Outgoing> {
     let (api, encoding, expires) = (Arc::clone(&exchange.api), exchange.encoding, exchange.expires);
     match find(exchange).await {
@@ -69,7 +69,7 @@ pub(crate) async fn range(exchange: Exchange) -> Response<Outgoing> {
     }
 }
 
-/// Answers a `RangeStream` call. Its messages, if merged, equal the response of `Range`.
+/// Handles a `RangeStream` call. Merging its messages yields the `Range` response.
 pub(crate) async fn stream(exchange: Exchange) -> Response<Outgoing> {
     let (api, encoding, expires) = (Arc::clone(&exchange.api), exchange.encoding, exchange.expires);
     match find(exchange).await {
@@ -167,14 +167,15 @@ impl Paged {
         Ok(length)
     }
 
-    /// Counts the keys of the range, unless the response contains them all. The count of the function `read` can be
-    /// older than `self.store`.
+    /// Counts the keys in the range if the response may omit some. The count that `read` obtained is not reused, because
+    /// it may predate `self.store`.
     fn total(&self) -> Option<i64> {
         let counting = RangeQuery { limit: 1, total: true, order: Order::default(), ..self.query.clone() };
         self.needs_total.then(|| self.store.range(&counting).total.cast_signed())
     }
 
-    /// Sends a message for each page. The last one also has the head, because Kubernetes stops reading at its limit.
+    /// Sends one message per page. `head` is merged into the last page, because Kubernetes stops reading once it reaches
+    /// its key limit.
     async fn send_chunks(self: Box<Self>, answers: ResponseSender) -> Result<(), Status> {
         unless_too_large(&self.store.hold(), self.send_pages(answers)).await
     }
@@ -226,7 +227,7 @@ impl Paged {
         let length = head.encoded_len() + length;
         if length > MAX_GRPC_MESSAGE_BYTES {
             let text = format!(
-                "the range has {length} bytes (expected at most {MAX_GRPC_MESSAGE_BYTES}): read parts of it with a limit"
+                "the range has {length} bytes (expected at most {MAX_GRPC_MESSAGE_BYTES}): set a limit to read it in pages"
             );
             return Err(Status::new(Code::ResourceExhausted, text));
         }
@@ -281,7 +282,7 @@ struct Pages {
     query: Arc<RangeQuery>,
     /// The position of the next page, or `None` after the last page.
     rest: Option<Cursor>,
-    /// The maximum number of keys on all further pages together.
+    /// The number of keys that the limit still allows.
     left: usize,
 }
 
@@ -300,7 +301,7 @@ impl Pages {
             Cursor::After(Vec::new())
         } else {
             let sorted = store.sorted(query, *limit);
-            // If charged as a response, the sorted keys could take the memory that their own pages wait for.
+            // Charge the sorted keys as `Use::Open`. As response memory, they could block this range's own pages.
             let memory = api.reserve(Use::Open, sorted.len() * size_of::<usize>())?;
             Cursor::Sorted(Arc::new((sorted, memory)), 0)
         };
@@ -313,7 +314,7 @@ impl Pages {
         })
     }
 
-    /// Reads each page only when the client can take it, so a waiting range holds no page.
+    /// Reads each page only when the client is ready for it, so no page stays in memory while waiting.
     async fn send(
         mut self,
         answers: &ResponseSender,
@@ -336,15 +337,15 @@ impl Pages {
                     answers.send_part(encode(kvs, self.rest.is_none().then_some(End { more })));
                     Work::Read
                 }
-                // With a filter or at an old revision, one page can visit any number of keys.
+                // Retry as a long read: with a filter or an old revision, one page may scan any number of keys.
                 None => Work::LongRead,
             };
         }
         Ok(())
     }
 
-    /// Reads the next page. Returns its keys, and whether more keys follow. Returns `None` after the last page, and
-    /// if the page needs more than `work`.
+    /// Returns the next page's keys, and whether more follow. Returns `None` after the last page, or if the page is too
+    /// expensive for the `work` class.
     fn next(&mut self, work: Work) -> Result<Option<(Vec<KeyValue>, bool)>, Status> {
         let limit = u32::try_from(self.left).unwrap_or(u32::MAX).min(MAX_RANGE_KEYS_PER_TURN);
         let (kvs, rest) = match self.rest.take() {
@@ -372,7 +373,7 @@ impl Pages {
         Ok(Some((kvs, more)))
     }
 
-    /// Copies one page of `keys`, from the position `first` on.
+    /// Copies one page of `keys`, starting at index `first`.
     fn sorted_page(&self, keys: &Sorted, first: usize, limit: usize) -> Vec<KeyValue> {
         let (mut kvs, mut bytes) = (Vec::new(), 0);
         while let Some(found) =

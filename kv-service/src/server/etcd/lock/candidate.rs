@@ -1,7 +1,7 @@
-//! One call that waits for a lock or an election.
+//! Implements a call that waits to acquire a lock or win an election.
 //!
-//! A client can repeat its call at another node with the same lease, and so with the same key. The abandoned call can
-//! run much later, for example on a paused node. It must then not delete the key of the call that has won.
+//! A client may retry on another node with the same lease, and therefore the same key. The abandoned call may still run
+//! much later, for example on a paused node, and must not delete the key after the retry has won.
 //!
 //! Invariant (one holder): each call writes the key, and *owns* it until another call writes it. A call wins only
 //! while it owns the key. A call deletes the key only while it owns the key, and only if no call had won the key
@@ -26,7 +26,6 @@ use crate::server::rpc::status::{Code, Status};
 use crate::server::rpc::{Api, errors};
 use crate::service::{Share, Use};
 
-/// The request of a client.
 #[derive(Clone)]
 struct Candidate {
     api: Arc<Api>,
@@ -36,24 +35,24 @@ struct Candidate {
     lease: u64,
 }
 
-/// The key of a candidate after this call has written it. Dropping this value deletes the key, if that is safe.
+/// A candidate key that this call has written. Dropping the claim deletes the key, if that is safe.
 struct Claim {
     candidate: Candidate,
     /// The revision at which the key was created.
     created: u64,
-    /// The revision at which this call has written the key.
+    /// The revision at which this call wrote the key.
     written: u64,
     may_delete: bool,
 }
 
-/// Creates a candidate, and waits until there is no older candidate. Keeps its place during elections.
+/// Creates a candidate, and waits until it is the oldest. It keeps its queue position across Raft elections.
 pub(super) async fn win(
     mut call: Call,
     name: Bytes,
     lease: i64,
     value: Bytes,
 ) -> Result<(ResponseHeader, LeaderKey), Status> {
-    // The call can wait indefinitely, so it counts like a stream.
+    // The call can wait indefinitely, so charge its memory like a stream's.
     let _memory = call.api.reserve(Use::Open, CANDIDATE_COST_BYTES + call.share.bytes())?;
     call.share = Share::none();
     let (has_own_lease, lease) = (lease != 0, until(call.expires, lease_or_new(&mut call, lease)).await?);
@@ -78,7 +77,7 @@ pub(super) async fn win(
     };
     let serving = call.api.while_serving(needs, until(call.expires, waiting));
     let result = call.api.while_logged_in(serving).await.unwrap_or_else(|| Err(errors::logged_out()));
-    // After `Unavailable`, the client repeats its call with the same lease, and finds its place again.
+    // Keep the key after `Unavailable`, so that a retry with the same lease keeps its queue position.
     let keeps_key =
         result.as_ref().err().is_none_or(|status| status.code == Code::Unavailable && has_own_lease);
     if let Some(claim) = claim.as_mut().filter(|_| keeps_key) {
@@ -89,7 +88,7 @@ pub(super) async fn win(
     Ok((header, LeaderKey { name, key, rev: created.cast_signed(), lease: lease.cast_signed() }))
 }
 
-/// Grants a lease if the client names none, so that its key does not stay permanently.
+/// Grants a lease if the client did not supply one, so that the key eventually expires.
 pub(super) async fn lease_or_new(call: &mut Call, lease: i64) -> Result<u64, Status> {
     if lease != 0 {
         return Ok(lease.cast_unsigned());
@@ -124,7 +123,7 @@ impl Candidate {
                 (Some(before), Some(own)) if own.create_revision == created => {
                     let revision = served.header.revision.cast_unsigned() + 1;
                     let mut query = WatchQuery { revision, skip_puts: true, ..WatchQuery::key(&before.key) };
-                    // The results count towards the budget, and the wait can be long.
+                    // Release the results' memory before a potentially long wait.
                     drop(served);
                     return next_changes(&self.api, &mut query).await.map(|_deletion| None);
                 }
@@ -172,11 +171,11 @@ impl Candidate {
         Ok((Claim { candidate: self, created, written, may_delete }, is_first.then_some(served.header)))
     }
 
-    /// Deletes the key if its last write is the one at the revision `written`.
+    /// Deletes the key unless it was modified after revision `written`.
     async fn delete(self, written: u64) {
         let is_owned = Comparison::equal(&self.key, Target::ModRevision(written));
         let delete = Transaction::of(Operation::delete(&self.key)).when(is_owned);
-        // The lease can live much longer than this call, so the node tries until a leader answers.
+        // Retry until a leader responds, because the lease could keep the key alive long after this call.
         let deleting = async {
             while Call::within(&self.api)
                 .run(delete.clone())

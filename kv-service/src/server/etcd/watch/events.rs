@@ -15,17 +15,17 @@ use crate::server::rpc::responses::ResponseSender;
 use crate::server::rpc::status::Status;
 use crate::store::Encoded;
 
-/// The number of the field `watch_id` in a response.
+/// Protobuf field number of `WatchResponse.watch_id`.
 const WATCH_ID: u32 = 2;
 
-/// gRPC responses for several watches of a stream. They share their header, and reach the connection together.
+/// A batch of gRPC responses for one stream's watches. They share a header and are written together.
 pub(super) struct Responses {
     header: Vec<u8>,
     bytes: Vec<u8>,
 }
 
 impl Responses {
-    /// Reserves memory for one response with each of `events`.
+    /// Allocates space for one response per item in `events`.
     pub(super) fn new<'a>(header: Option<ResponseHeader>, events: impl Iterator<Item = &'a [u8]>) -> Self {
         let header = WatchResponse { header, ..Default::default() }.encode_to_vec();
         let rest = PREFIX_BYTES + header.len() + int64::encoded_len(WATCH_ID, &-1);
@@ -69,14 +69,13 @@ pub(super) fn before(records: &Bytes, next: u64) -> Result<Vec<Event>, Status> {
     Ok(events)
 }
 
-/// Encodes the events before the revision `next` as the field of a gRPC response.
+/// Encodes the events before revision `next` as the `events` field of a gRPC response.
 pub(super) fn encode(records: &Bytes, next: u64) -> Result<Encoded, Status> {
     let events = before(records, next)?;
     let last = events.last().map(revision);
     Ok(Encoded { bytes: WatchResponse { events, ..Default::default() }.encode_to_vec().into(), last, next })
 }
 
-/// The revision of an event.
 pub(crate) fn revision(event: &Event) -> u64 {
     event.kv.as_ref().map_or(0, |pair| pair.mod_revision.cast_unsigned())
 }

@@ -1,10 +1,10 @@
-//! Sends a revision that is too long for one read of the store.
+//! Sends a revision whose events are too large for a single store read.
 //!
-//! The watch reads the revision in parts from a copy of the store, so a compaction cannot interrupt it. The node
-//! sends each part when the client has read the earlier ones. So a watch needs the memory of one part, even if all
-//! parts form one response. For such a response the watch reads the copy twice, first to determine the length.
+//! The watch reads the revision in chunks from a copy of the store, so compaction cannot interrupt it. Each chunk is sent
+//! once the client has read the previous ones, so only one is in memory at a time. If the chunks must form a single
+//! response, the watch makes an extra pass first to compute its length.
 //!
-//! Invariant (no deadlock): a watch holds no part and no reservation while it waits for memory.
+//! Invariant (no deadlock): a watch holds neither a chunk nor a reservation while it waits for memory.
 
 use std::mem;
 
@@ -25,28 +25,28 @@ use crate::server::rpc::status::{Code, Status};
 use crate::service::{Share, Use, Work};
 use crate::store::{Events, Feed, Held};
 
-/// gRPC clients refuse a longer message. A longer revision has fragments, even if the client has not asked for them.
+/// The largest message that gRPC clients accept. Larger revisions are fragmented even if the client did not opt in.
 const MAX_UNFRAGMENTED_BYTES: usize = i32::MAX as usize - 1024;
 
-/// One revision of a watch.
+/// An oversized revision that a watch needs to send.
 pub(super) struct LongRevision {
     pub(super) feed: Feed,
     pub(super) copy: Held,
-    /// The query from the start of the revision.
+    /// The watch's query, positioned at the start of the revision.
     pub(super) query: WatchQuery,
     /// See [`Feed::events`].
     pub(super) compacted: u64,
 }
 
-/// Reads the events of the revision in parts.
+/// Reads the revision's events in chunks.
 struct Parts<'a> {
     long: &'a LongRevision,
     api: &'a Api,
-    /// The number of changes before the next part, or `None` after the last part.
+    /// The number of changes already read, or `None` after the last chunk.
     visited: Option<u64>,
-    /// The stream whose client must have read the earlier parts, if the parts are sent one by one.
+    /// If set, wait for this stream's client to catch up before reading each chunk.
     answers: Option<&'a ResponseSender>,
-    /// Whether the caller has reserved memory. Otherwise each part waits for its own.
+    /// Whether the caller has already reserved memory. Otherwise it is reserved per chunk.
     is_reserved: bool,
 }
 
@@ -79,7 +79,7 @@ impl Parts<'_> {
         Ok(None)
     }
 
-    /// Whether [`next`](Self::next) returns events. It keeps none of them, so it waits for no memory.
+    /// Whether [`next`](Self::next) would return events. Discards what it reads, so it never waits for memory.
     async fn has_next(&mut self) -> Result<bool, Status> {
         while let Some(visited) = self.visited {
             let (records, following) = self.read(visited).await?;
@@ -91,7 +91,7 @@ impl Parts<'_> {
         Ok(false)
     }
 
-    /// Returns the records after `visited` changes, and the position of the following part.
+    /// Returns the records that follow the first `visited` changes, and the position of the next chunk.
     async fn read(&self, visited: u64) -> Result<(Bytes, Option<u64>), Status> {
         let LongRevision { feed, query, compacted, .. } = self.long;
         let _permit = self.api.service.permit(&self.api.client, Work::Watch).await;
@@ -101,7 +101,7 @@ impl Parts<'_> {
         Ok((records.into(), (next == query.revision).then_some(visited)))
     }
 
-    /// Decodes the records, without those of later revisions.
+    /// Decodes the records, dropping any from later revisions.
     fn decode(&self, records: &Bytes) -> Result<Vec<Event>, Status> {
         events::before(records, self.long.query.revision + 1)
     }
@@ -112,7 +112,7 @@ impl LongRevision {
         Parts { long: self, api, visited: Some(0), answers, is_reserved: false }
     }
 
-    /// Sends the events in responses like `head`. Returns whether the revision has any events for the watch.
+    /// Sends the events, using `head` as the response template. Returns whether any events matched the watch.
     pub(super) async fn send(
         &self,
         api: &Api,
@@ -135,7 +135,7 @@ impl LongRevision {
         Ok(true)
     }
 
-    /// The length of all events in a Protobuf response in bytes, and their number.
+    /// Returns the events' total Protobuf size in bytes, and their count.
     async fn measure(&self, api: &Api) -> Result<(usize, usize), Status> {
         let (mut parts, mut length, mut count) = (self.parts(api, None), 0, 0);
         while let Some(events) = parts.next().await? {
@@ -192,8 +192,8 @@ impl LongRevision {
         Encoding::Json.write(head, &mut text);
         text.pop();
         text.extend_from_slice(br#","events":["#);
-        // Clients such as etcd3gw need each response in one HTTP chunk. Such a response stays in memory until it is read,
-        // so it gets only spare memory. The other watches of the revision must not run out of memory for their parts.
+        // Clients such as etcd3gw need each response in one HTTP chunk, which means buffering all of it. Do so only if
+        // there is spare memory, to avoid starving other watches that are sending this revision.
         let memory = &api.client.memory;
         let whole = memory.has_spare_memory().then(|| memory.try_take(Use::Encoding, estimate)).flatten();
         if whole.is_some() {
@@ -206,7 +206,7 @@ impl LongRevision {
                 text.push(b',');
             }
             if whole.is_none() {
-                // The comma remains, because the end of the response replaces the last one.
+                // Hold back the trailing comma, because it must be dropped after the last event.
                 let comma = text.split_off(text.len() - 1);
                 text.shrink_to_fit();
                 answers.begin_message();
@@ -222,8 +222,8 @@ impl LongRevision {
     }
 }
 
-/// Waits until the client has read enough. If it reads nothing for a long time, the stream ends, and releases its copy
-/// of the store. The code of the error makes the client resume its watches.
+/// Waits for the client to catch up. If it stalls, the stream ends and releases its copy of the store. The error code is
+/// `Unavailable`, so that the client resumes its watches.
 async fn wait_for_client(answers: &ResponseSender) -> Result<(), Status> {
     answers.ready_or_stalled(0).await.map_err(|status| Status { code: Code::Unavailable, ..status })
 }

@@ -23,7 +23,6 @@ use crate::tasks::notifier::{Inbox, Registration};
 /// The cancel reason for a watch whose user must log in again. etcd clients log in again when they receive this text.
 const LOGGED_OUT: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
 
-/// An open watch.
 pub(super) struct Watcher {
     pub(super) id: i64,
     /// Whether the changes of one revision may be in several responses.
@@ -31,7 +30,8 @@ pub(super) struct Watcher {
     /// The query for the next changes. Its position is always the start of a revision.
     query: WatchQuery,
     registration: Registration,
-    /// The start revision if it was the compacted one, or 0. As in etcd, its events have no previous versions.
+    /// The start revision if it equals the compaction revision, or else 0. As in etcd, that revision's events have no
+    /// `prev_kv`.
     compacted: u64,
     /// The lowest revision that a progress report may name.
     min_progress_revision: u64,
@@ -45,16 +45,16 @@ pub(super) struct Watcher {
 
 /// The result of reading the store.
 pub(super) enum ReadOutcome {
-    /// Encoded changes. Those before the new position of the watch form whole revisions. The watch reads the
-    /// others again.
+    /// Change records. Only the complete revisions before the watch's new position are sent; the rest is read again
+    /// later.
     Changes(Bytes),
-    /// The same for a gRPC stream: the encoded events, and the revision of the last one.
+    /// Events already encoded for gRPC, and the revision of the last one.
     Encoded(Bytes, Option<u64>),
-    /// The client must first have memory for this many bytes.
+    /// The read must wait until the client's memory budget admits this many bytes.
     Blocked(usize),
     /// The next revision is too long for one read.
     Long(Box<LongRevision>),
-    /// The next changes are lost. `oldest` is the oldest revision from which a watch can start.
+    /// The next changes were compacted. `oldest` is the oldest revision from which a watch can start.
     Compacted {
         oldest: u64,
     },
@@ -62,7 +62,7 @@ pub(super) enum ReadOutcome {
 }
 
 impl ReadOutcome {
-    /// The encoded events that need a response.
+    /// The encoded events, if there are any to send.
     pub(super) fn encoded(&self) -> Option<&[u8]> {
         if let Self::Encoded(events, Some(_)) = self { Some(events) } else { None }
     }
@@ -78,8 +78,8 @@ impl Watcher {
         id: i64,
     ) -> Result<Self, String> {
         let newest = feed.revision();
-        // A negative start revision means the start of the history. Newer releases of etcd refuse it, and released
-        // clients can rely on it.
+        // A negative start revision means the start of the history. Newer etcd releases reject it, but existing clients
+        // may rely on it.
         let (start, min_progress_revision) = match u64::try_from(request.start_revision).unwrap_or(1) {
             0 => (newest + 1, newest),
             start => (start, start),
@@ -118,19 +118,19 @@ impl Watcher {
         self.query.revision
     }
 
-    /// Whether the feed of the notifier, which has no keys, is enough for the next read.
+    /// Whether the next read can use the notifier's feed, which lacks the store's keys.
     pub(super) fn can_read(&self, feed: &Feed) -> bool {
         !self.is_behind && self.sent_through() + 1 >= feed.oldest_watchable()
     }
 
-    /// Waits for the next change, or returns to the inbox if the watch has more to read.
+    /// Registers for the next change, or requeues the watch in the inbox if it has more to read.
     pub(super) fn wait(&mut self) {
         self.query.revision = self.registration.skip_quiet(self.query.revision);
         self.is_behind = !self.registration.wait_from(self.query.revision);
     }
 
-    /// Reads the next changes, and waits for those after them. The notifier must be paused, so that it
-    /// passes no change between the two steps.
+    /// Reads the next changes, and registers for later ones. The notifier must be paused, so that no change is missed
+    /// between the two steps.
     pub(super) fn read(&mut self, feed: &Feed, user: UserId, answers: &ResponseSender) -> ReadOutcome {
         let found = self.advance(feed, user, answers);
         self.wait();
@@ -146,7 +146,7 @@ impl Watcher {
             return ReadOutcome::Blocked(0);
         }
         self.query.revision = self.registration.skip_quiet(self.query.revision);
-        // The events of the compacted revision differ from those that other watches get.
+        // Share encoded events between watches, except at the compaction revision, where this watch's events differ.
         let shares = answers.encoding() == Encoding::Grpc && self.compacted < self.query.revision;
         if let Some(encoded) = shares.then(|| feed.recall(&self.query)).flatten() {
             return self.take(&encoded, backpressure);
@@ -190,7 +190,7 @@ impl Watcher {
         (self.min_progress_revision, self.has_sent) = (revision, true);
     }
 
-    /// The watch has sent all its changes through this revision.
+    /// The revision up to which all changes have been sent, inclusive.
     pub(super) fn sent_through(&self) -> u64 {
         self.registration.skip_quiet(self.query.revision) - 1
     }

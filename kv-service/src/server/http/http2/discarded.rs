@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::frames::{Code, Output};
 use crate::limits::{MAX_DISCARDED_REQUESTS_PER_CONNECTION, REQUEST_ARRIVAL_TIMEOUT};
 
-/// The streams whose requests the node discards, each with the time of its response.
+/// The streams being drained, each with the time at which its response was sent.
 #[derive(Default)]
 pub(super) struct Discarded(BTreeMap<u32, Instant>);
 
@@ -26,7 +26,7 @@ impl Discarded {
         self.receive(id, received, false, out);
     }
 
-    /// Discards `bytes` of a request. Returns `false` if the stream is not one of these.
+    /// Discards `bytes` of a request. Returns `false` if the stream is not being drained.
     pub(super) fn receive(&mut self, id: u32, bytes: usize, is_last: bool, out: &mut Output) -> bool {
         if is_last {
             return self.remove(id);

@@ -18,7 +18,7 @@ pub(super) const PAYLOAD_BYTES: usize = 16 << 10;
 /// The size of each flow-control window before any setting or update.
 pub(super) const FIRST_WINDOW: u32 = 65_535;
 
-/// The mask of a number with 31 bits, and the maximum size of a window.
+/// A 31-bit mask, which is also the maximum window size.
 pub(super) const MAX_31: u32 = u32::MAX >> 1;
 
 // A connection stops reading when its buffer is full, so the buffer must hold a whole frame.
@@ -27,10 +27,10 @@ const _: () = assert!(HEAD_BYTES + PAYLOAD_BYTES <= READ_BUFFER_BYTES);
 // The first window update announces the difference, which must be positive. `[RFC 9113 §6.9]`
 const _: () = assert!(FIRST_WINDOW < CONNECTION_WINDOW_BYTES && CONNECTION_WINDOW_BYTES <= MAX_31);
 
-// A client can use the first window of a stream before it receives the node's settings.
+// A client may fill a stream's default window before it receives the node's settings.
 const _: () = assert!(FIRST_WINDOW as usize <= STREAM_WINDOW_BYTES && STREAM_WINDOW_BYTES <= MAX_31 as usize);
 
-// The kinds of frames.
+// Frame types.
 pub(super) const DATA: u8 = 0;
 pub(super) const HEADERS: u8 = 1;
 pub(super) const PRIORITY_FRAME: u8 = 2;
@@ -116,7 +116,7 @@ impl<'a> Frame<'a> {
         content.ok_or(Violation(Code::Protocol, "a frame is shorter than its padding"))
     }
 
-    /// Refuses a priority that names the stream of the frame. `[RFC 7540 §5.3.1]`
+    /// Rejects a priority that makes a stream depend on itself. `[RFC 7540 §5.3.1]`
     pub(super) fn check_priority(&self) -> Result<(), Violation> {
         let priority = match self.kind {
             PRIORITY_FRAME => self.fixed::<5>().map(|_| self.payload)?,
@@ -134,17 +134,17 @@ impl<'a> Frame<'a> {
     pub(super) fn fixed<const N: usize>(&self) -> Result<[u8; N], Violation> {
         self.payload
             .try_into()
-            .map_err(|_other| Violation(Code::FrameSize, "a control frame has a wrong length"))
+            .map_err(|_other| Violation(Code::FrameSize, "a control frame has the wrong length"))
     }
 }
 
-/// The frames that wait for the socket.
+/// Frames waiting to be written to the socket.
 #[derive(Default)]
 pub(super) struct Output {
     pub(super) bytes: BytesMut,
-    /// Whether the next headers must confirm that the client has changed the size of its table. `[RFC 7541 §4.2]`
+    /// Whether the next header block must acknowledge the client's new HPACK table size. `[RFC 7541 §4.2]`
     pub(super) confirms_table_size: bool,
-    /// The data since the last ping, or since the last bytes of the client.
+    /// `DATA` bytes sent since the node last sent a ping or heard from the client.
     pub(super) unconfirmed: usize,
 }
 
@@ -169,7 +169,7 @@ impl Output {
         self.unconfirmed = 0;
     }
 
-    /// Adds headers, or trailers if there is no status. Those of the node always fit into one frame.
+    /// Appends headers, or trailers if there is no status. The node's headers always fit in one frame.
     pub(super) fn headers(
         &mut self,
         stream: u32,

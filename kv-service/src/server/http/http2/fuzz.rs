@@ -1,4 +1,4 @@
-//! Fuzzes a connection in memory, with a paused clock. The input is the script of a client, and each call is an echo.
+//! Fuzzes an in-memory connection with a paused clock. The input scripts the client, and each handler echoes its request.
 //!
 //! The node must stay within the client's windows, keep the order of each response, answer each complete request, and
 //! release all memory.
@@ -14,7 +14,8 @@ use crate::fuzz::{SEPARATOR, Target, parts};
 use crate::server::rpc::framing::Encoding;
 use crate::service::{Account, Budget};
 
-// A step is `action u8 | argument u8 | stream u8 | bytes`. A lower action is a frame of that kind, with these flags.
+// A step is `action u8 | argument u8 | stream u8 | bytes`. An action below `CALL` is a frame type, with `argument` as
+// flags.
 const CALL: u8 = 11;
 const MANY_CALLS: u8 = 12;
 const LONG_DATA: u8 = 13;
@@ -30,7 +31,7 @@ const IDLE: Duration = Duration::from_millis(1);
 const SLOW_HANDLER: Duration = Duration::from_secs(1);
 
 impl Target {
-    /// A connection of HTTP/2.
+    /// Fuzzes an HTTP/2 connection.
     pub const HTTP2: Self = Self { check, seeds };
 }
 
@@ -54,7 +55,7 @@ async fn run(setup: usize, script: &[u8]) -> bool {
         let &[action, argument, stream, ref bytes @ ..] = step else { continue };
         let (count, stream) = (usize::from(argument), u32::from(stream));
         match action % (STOP + 1) {
-            // Longer scripts take much time, and reach no further code.
+            // Stop here: longer scripts are slow and add no coverage.
             _ if client.sent_bytes > (100 * capacity).min(1 << 20) || client.calls.len() > 300 => break,
             CALL => client.call(argument, stream, bytes),
             MANY_CALLS => (0..stream).for_each(|_| client.call(argument, 0, &[])),
@@ -78,7 +79,7 @@ async fn run(setup: usize, script: &[u8]) -> bool {
     client.has_echo
 }
 
-/// The header `age` selects the kind of the handler.
+/// Echoes the request. The `age` header selects the handler's behaviour.
 async fn echo(account: Arc<Account>, request: Request<Incoming>) -> Response<Outgoing> {
     let kind = request.headers().get("age").and_then(|value| value.as_bytes().first().copied());
     let (mut body, mut whole) = (request.into_body(), Vec::new());
@@ -107,9 +108,9 @@ async fn echo(account: Arc<Account>, request: Request<Incoming>) -> Response<Out
 
 #[derive(Default)]
 struct Call {
-    /// The part of the request that has not come back.
+    /// Request bytes that have not been echoed yet.
     expected: BytesMut,
-    /// The window, minus the initial one.
+    /// The stream's window, relative to the initial window size.
     credit: i64,
     has_whole_request: bool,
     is_cancelled: bool,
@@ -124,7 +125,7 @@ struct Client {
     calls: BTreeMap<u32, Call>,
     window: i64,
     initial_window: i64,
-    /// The initial window in each frame of settings that the node has not confirmed.
+    /// The initial window size from each unacknowledged SETTINGS frame.
     settings: VecDeque<Option<i64>>,
     sent_bytes: usize,
     is_closed: bool,
@@ -215,7 +216,7 @@ impl Client {
         matches!(timeout(IDLE, socket.write_buf(&mut self.out.bytes)).await, Ok(Ok(1..)))
     }
 
-    /// Writes and reads in turns, while one of them makes progress.
+    /// Alternates between writing and reading until neither makes progress.
     async fn exchange(&mut self, socket: &mut DuplexStream, turns: usize) {
         for _ in 0..turns {
             let (has_written, mut input) = (self.write(socket).await, std::mem::take(&mut self.input));

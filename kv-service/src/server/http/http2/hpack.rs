@@ -1,7 +1,7 @@
-//! Decodes and encodes the headers of HTTP/2. `[RFC 7541]`
+//! HPACK: decodes and encodes HTTP/2 headers. `[RFC 7541]`
 //!
-//! The tables hold parsed headers, so a repeated header costs no parsing and no copy. The encoder uses no table of
-//! its own, because responses have few and short headers.
+//! The tables hold parsed headers, so a repeated header is neither parsed nor copied again. The encoder uses no dynamic
+//! table, because responses have only a few short headers.
 
 #[cfg(any(test, fuzzing))]
 mod fuzz;
@@ -20,7 +20,7 @@ use crate::limits::MAX_HTTP_HEADER_BYTES;
 /// The maximum size of the dynamic table. `[RFC 9113 §6.5.2]`
 const TABLE_BYTES: usize = 4096;
 
-/// The size of an entry, besides its name and its value. `[RFC 7541 §4.1]`
+/// Per-entry overhead, in addition to the name and value. `[RFC 7541 §4.1]`
 const ENTRY_BYTES: usize = 32;
 
 /// The instruction that sets the size of the encoder's table to 0, which is within the limit of every client.
@@ -54,7 +54,7 @@ enum Field {
     Header(HeaderName, Option<HeaderValue>),
     Scheme,
     Authority,
-    /// The header `te`, and whether it has the only allowed value.
+    /// The `te` header, and whether it is `trailers`, the only allowed value.
     Te(bool),
     Ignored,
     InvalidName,
@@ -65,12 +65,12 @@ impl Field {
         match name {
             b":method" => Self::Method(None),
             b":path" => Self::Path(None),
-            // Old etcd clients send a URL as the authority, which is invalid. etcd ignores it too.
+            // Ignore the value, as etcd does: old etcd clients send a URL here, which is invalid.
             b":authority" => Self::Authority,
             b":scheme" => Self::Scheme,
             b"te" => Self::Te(false),
             b"user-agent" | b"accept-encoding" => Self::Ignored,
-            // HTTP/2 has no headers about the connection. `[RFC 9113 §8.2.2]`
+            // HTTP/2 forbids connection-specific headers. `[RFC 9113 §8.2.2]`
             b"connection" | b"keep-alive" | b"proxy-connection" | b"transfer-encoding" | b"upgrade" => {
                 Self::InvalidName
             }
@@ -161,10 +161,10 @@ impl Decoder {
         Self { table: VecDeque::new(), bytes: 0, max_bytes: TABLE_BYTES }
     }
 
-    /// Decodes a block of headers. After `None`, the table is unknown, and the connection must end.
+    /// Decodes a header block. `None` leaves the table in an undefined state, so the connection must be closed.
     pub(super) fn decode(&mut self, mut block: &[u8]) -> Option<Head> {
         let mut head = Head::default();
-        // Each kind of instruction starts with its own bits. `[RFC 7541 §6]`
+        // The leading bits identify the instruction. `[RFC 7541 §6]`
         while let Some(first) = block.first() {
             match first {
                 0x80.. => head.add(self.entry(number(&mut block, 7)?)?),
@@ -174,7 +174,7 @@ impl Decoder {
                     self.bytes += entry.bytes;
                     self.table.push_front(entry);
                 }
-                // A new size of the table comes before all headers. `[RFC 7541 §4.2]`
+                // A table size update must precede all headers. `[RFC 7541 §4.2]`
                 0x20.. if head.bytes > 0 => return None,
                 0x20.. => self.max_bytes = number(&mut block, 5).filter(|bytes| *bytes <= TABLE_BYTES)?,
                 _ => head.add(&self.literal(&mut block, 4)?),

@@ -1,7 +1,7 @@
 //! Decodes the Huffman code of HPACK. `[RFC 7541 §5.2]`
 //!
-//! The code is canonical: the codes of one length are consecutive numbers, in the order of their bytes. So the lengths
-//! define the whole code.
+//! The code is canonical: codes of equal length are consecutive numbers, assigned in symbol order. The code lengths are
+//! therefore enough to reconstruct it.
 
 use std::sync::LazyLock;
 
@@ -30,7 +30,7 @@ static BY_LENGTH: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
 /// Returns `None` if the text has an invalid code or invalid padding.
 pub(super) fn decode(text: &[u8]) -> Option<Vec<u8>> {
     let (by_length, mut decoded) = (&*BY_LENGTH, Vec::with_capacity(2 * text.len()));
-    // `rank` is the distance of the bits so far from the first code of their length.
+    // `rank` is the value of the bits read so far, minus the first code of that length.
     let (mut length, mut rank) = (0, 0);
     for byte in text {
         for shift in (0..8).rev() {

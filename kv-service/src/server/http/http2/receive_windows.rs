@@ -14,21 +14,21 @@ use crate::limits::windows::{
 use crate::service::{Account, WindowGrant};
 
 pub(super) struct ReceiveWindows {
-    /// The bytes for the next update of the connection window. That window cannot be taken back, so it shrinks by making
-    /// this number negative.
+    /// The increment for the next connection-level WINDOW_UPDATE. Credit cannot be revoked, so the node shrinks the
+    /// window by making this negative.
     owed: i64,
-    /// The bytes of long `DATA` frames in the current interval.
+    /// Bytes received in large `DATA` frames during the current interval.
     uploaded: usize,
-    /// Held from the growth until the client has acknowledged that the windows have shrunk.
+    /// The budget's grant for the enlarged windows. Held until the client acknowledges that they have shrunk again.
     grant: Option<WindowGrant>,
     is_grown: bool,
     unacknowledged_settings: u32,
-    /// The streams through this id may have used the grown window.
+    /// The highest stream ID that may have used the enlarged window.
     grown_through: u32,
 }
 
 impl ReceiveWindows {
-    /// The windows of a connection that has sent its first settings.
+    /// The initial state, just after the node has sent its first SETTINGS frame.
     pub(super) const fn new() -> Self {
         Self {
             owed: 0,
@@ -60,12 +60,12 @@ impl ReceiveWindows {
         if id <= self.grown_through { STREAM_WINDOW_BYTES + WINDOW_GROWTH_BYTES } else { STREAM_WINDOW_BYTES }
     }
 
-    /// Whether the client waits for a window update, which it gets when enough of its requests have ended.
+    /// Whether a window update is due. It may be withheld until enough of the client's requests have finished.
     pub(super) const fn owes_update(&self) -> bool {
         self.owed >= CONNECTION_WINDOW_BYTES as i64 / 4
     }
 
-    /// Adapts the windows to the budget, and renews the connection window.
+    /// Resizes the windows to fit the memory budget, and replenishes the connection window.
     pub(super) fn update(&mut self, account: &Arc<Account>, out: &mut Output) {
         match &self.grant {
             None if self.uploaded >= MIN_UPLOAD_BYTES => self.try_grow(account, out),

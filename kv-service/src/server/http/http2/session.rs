@@ -1,4 +1,4 @@
-//! The state of an HTTP/2 connection, without I/O: takes the frames of the client, and runs its calls.
+//! The state machine of an HTTP/2 connection: handles the client's frames and runs its calls. Does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -31,7 +31,7 @@ const LAST_PING: &[u8] = b"stopping";
 
 const INVALID_SETTING: Violation = Violation(Code::Protocol, "invalid SETTINGS value");
 
-/// What the calls of a connection may use, and where they are counted.
+/// A connection's memory account, call metrics and stream limit.
 pub(crate) struct Resources {
     pub(crate) account: Arc<Account>,
     pub(crate) calls: Arc<GrpcCalls>,
@@ -39,7 +39,7 @@ pub(crate) struct Resources {
 }
 
 impl Resources {
-    /// The default limit of streams, and no metrics.
+    /// Uses the default stream limit, and exports no metrics.
     pub(crate) fn of(account: Arc<Account>) -> Self {
         Self { account, calls: Arc::default(), max_streams: DEFAULT_CALLS_PER_CONNECTION }
     }
@@ -54,16 +54,16 @@ pub(super) struct Session<A, F> {
     pub(super) discarded: Discarded,
     woken: Arc<Woken>,
     ready: VecDeque<u32>,
-    /// The streams that are [`Progress::Blocked`]. They take turns.
+    /// The streams that are [`Progress::Blocked`], served round-robin.
     blocked: VecDeque<u32>,
     windows: Windows,
     /// Whether the client has raised the windows of all streams since they last ran.
     has_larger_windows: bool,
     pub(super) receive_windows: ReceiveWindows,
     last_stream: u32,
-    /// Headers that wait for a `CONTINUATION`: their stream, whether they end it, and their bytes so far.
+    /// A header block awaiting `CONTINUATION`: the stream ID, the `END_STREAM` flag, and the bytes so far.
     partial: Option<(u32, bool, Vec<u8>)>,
-    /// Whether the client has shown that it reads, with a window update or with the response to a ping.
+    /// Whether a window update or a ping acknowledgement has shown that the client is reading.
     pub(super) has_read: bool,
     has_preface: bool,
     is_closing: bool,
@@ -111,7 +111,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             self.has_preface = true;
         }
         self.woken.take(&mut self.ready);
-        // The limit counts only new calls, so that busy streams cannot keep the frames of the client waiting.
+        // Limit only newly ready calls, so that busy streams cannot starve incoming frames.
         let most =
             self.ready.len() + if self.ready.len() < MAX_CALLS_PER_TURN { MAX_CALLS_PER_TURN } else { 16 };
         while self.ready.len() < most {
@@ -152,7 +152,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
             ..=frames::CONTINUATION => {
                 return Err(Violation(Code::Protocol, "a frame is not allowed on its stream"));
             }
-            // Extensions have no effect. `[RFC 9113 §5.5]`
+            // Ignore extension frames. `[RFC 9113 §5.5]`
             _ => {}
         }
         Ok(())
@@ -165,7 +165,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         Ok(())
     }
 
-    /// Passes a part of a request to its stream. A stream may have ended while the part was on its way.
+    /// Passes request data to its stream, which may have ended while the data was in flight.
     fn pass(&mut self, id: u32, data: &[u8], padding: usize, is_last: bool) {
         let received = match self.streams.get_mut(&id) {
             Some(stream) => stream.receive(data, padding, is_last, self.receive_windows.of_stream(id)),
@@ -190,19 +190,19 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         }
     }
 
-    /// Tells the streams that wait for the socket that the client reads.
+    /// Tells the streams that are blocked on the socket that the client is still reading.
     pub(super) fn note_progress(&self) {
         self.streams.values().filter(|stream| stream.is_blocked).for_each(|stream| stream.note_progress());
     }
 
-    /// Whether a response waits until the client opens the window of the connection or of its stream.
+    /// Whether a response is blocked by connection-level or stream-level flow control.
     pub(super) fn waits_for_window(&self) -> bool {
         self.windows.connection == 0
             || self.streams.values().any(|stream| stream.stalled_bytes(Duration::ZERO).is_some())
     }
 
-    /// Ends streams that have stalled for `time`, the largest first, until they release `wanted` bytes. Returns their
-    /// number and their bytes.
+    /// Aborts streams that have been stalled for `time`, largest first, until `wanted` bytes are freed. Returns the
+    /// number of streams aborted and bytes freed.
     pub(super) fn end_stalled(&mut self, time: Duration, wanted: usize) -> (usize, usize) {
         let mut stalled: Vec<_> =
             self.streams.iter().filter_map(|(id, stream)| Some((stream.stalled_bytes(time)?, *id))).collect();
@@ -224,7 +224,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         if self.streams.remove(&id).is_none() {
             self.discarded.remove(id);
         }
-        // A client that cancels blocked calls must not make their queue grow without a limit.
+        // Prune the queue, so that a client cannot grow it without bound by cancelling blocked calls.
         if self.blocked.len() > 2 * self.streams.len() + MAX_CALLS_PER_TURN {
             self.blocked.retain(|id| self.streams.contains_key(id));
         }
@@ -267,7 +267,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         Ok(())
     }
 
-    /// Starts a call. The error is [`Code::NoError`] if the call is refused with a response.
+    /// Starts a call. Fails with [`Code::NoError`] if an error response was already sent, so no reset is needed.
     fn open(&mut self, id: u32, head: Head) -> Result<(), Code> {
         if self.is_closing || self.streams.len() >= self.resources.max_streams {
             return Err(Code::RefusedStream);
@@ -337,8 +337,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         Ok(())
     }
 
-    /// Runs some of the calls that can continue. Handlers also run while the client does not read, because they can
-    /// hold permits that other clients need.
+    /// Polls a batch of ready calls. Handlers run even if the client is not reading, because they may hold permits that
+    /// other clients need.
     pub(super) fn run_calls(&mut self) {
         if mem::take(&mut self.has_larger_windows) {
             self.streams.values().for_each(|stream| stream.waker.wake_by_ref());
@@ -356,8 +356,8 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         self.receive_windows.update(&self.resources.account, &mut self.out);
     }
 
-    /// Tells the client to start no more calls. The calls that are on their way arrive before the response to the ping,
-    /// so the node still serves them. `[RFC 9113 §6.8]`
+    /// Tells the client to start no more calls. Calls already in flight arrive before the ping acknowledgement, and are
+    /// still served. `[RFC 9113 §6.8]`
     pub(super) fn announce_close(&mut self) {
         if !self.is_closing {
             self.out.go_away(MAX_31, Code::NoError, "the node is shutting down");
@@ -384,7 +384,7 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
         }
     }
 
-    /// Makes the next call that can continue wake `task`. Returns `false` if a call can continue now.
+    /// Registers `task` to be woken when a call becomes ready. Returns `false` if a call is already ready.
     pub(super) fn wait(&self, task: &Waker) -> bool {
         self.ready.is_empty() && !self.can_unblock() && self.woken.wait(task)
     }

@@ -25,20 +25,21 @@ pub(super) struct Stream<F> {
     pipe: Arc<Pipe>,
     queued: Arc<StreamWaker>,
     pub(super) waker: Waker,
-    /// The window for the response, minus the client's initial window. So a new setting changes all windows at once.
+    /// The send window, relative to the client's initial window size, so that a SETTINGS change adjusts all streams at
+    /// once.
     pub(super) credit: i64,
-    /// The bytes of the request for which the client has got no window update.
+    /// Request bytes not yet credited back with a window update.
     received: usize,
     has_whole_request: bool,
     omits_body: bool,
-    /// The whole length of the data in `state`, whose sent part also stays in memory.
+    /// The original length of the data in `state`. All of it stays in memory until the last byte is sent.
     data_bytes: usize,
     /// When the stream started waiting for its own window, and the bytes sent since.
     waiting: Option<(Instant, usize)>,
     /// Whether the stream is in the queue for the connection's window.
     pub(super) is_blocked: bool,
     memory: Share,
-    /// How `memory` counts between the request and the response.
+    /// The category that `memory` is charged to while the handler runs.
     running: Use,
     /// The metrics of a gRPC call.
     counted: Option<GrpcCall>,
@@ -50,18 +51,18 @@ enum State<F> {
     Sending(Outgoing, Bytes),
 }
 
-/// The windows for the data of responses, in bytes.
+/// The send windows, in bytes.
 pub(super) struct Windows {
     pub(super) connection: i64,
-    /// The client's setting for each stream.
+    /// The client's initial window size for streams.
     pub(super) initial: i64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// The stream waits for its handler or for its own window.
+    /// Waiting for the handler or the stream window.
     Waits,
-    /// The stream waits for the socket or for the window of the connection.
+    /// Waiting for the socket or the connection window.
     Blocked,
     Done,
 }
@@ -101,7 +102,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         }
     }
 
-    /// Passes bytes of the request to the handler. `padding` counts only for the window.
+    /// Passes request bytes to the handler. `padding` only affects flow control.
     pub(super) fn receive(
         &mut self,
         data: &[u8],
@@ -155,8 +156,8 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         }
     }
 
-    /// The memory of the unread responses, if the client has read less than [`MAX_UNREAD_BYTES`] in `time` although the
-    /// connection could have sent more.
+    /// Returns the size of the unread responses if the stream is stalled: its own window has let less than
+    /// [`MAX_UNREAD_BYTES`] through in `time`, although the connection could have sent more.
     pub(super) fn stalled_bytes(&self, time: Duration) -> Option<usize> {
         self.waiting.filter(|(since, _)| since.elapsed() >= time)?;
         Some(match &self.state {
@@ -165,13 +166,14 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         })
     }
 
-    /// Ends a stalled response, whose window can have closed anywhere in a message.
+    /// Aborts a stalled response with a reset, because it may have stopped in the middle of a message.
     pub(super) fn abort(&mut self, out: &mut Output) {
         self.reset(status::Code::Unavailable, out);
     }
 
-    /// gRPC clients report `CANCEL` after their deadline as a timeout, and etcd's client resumes its watches after
-    /// `INTERNAL_ERROR`. `REFUSED_STREAM` would claim that the request had no effect.
+    /// Resets the stream. An expired deadline uses `CANCEL`, which gRPC clients report as a timeout. Other errors use
+    /// `INTERNAL_ERROR`, after which etcd's client resumes its watches. `REFUSED_STREAM` would imply that the request had
+    /// no effect.
     fn reset(&mut self, result: status::Code, out: &mut Output) -> Progress {
         let code = if result == status::Code::DeadlineExceeded { Code::Cancel } else { Code::Internal };
         out.reset(self.id, code);
@@ -182,7 +184,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
         Progress::Done
     }
 
-    /// Counts the result, which is in the last headers of the response.
+    /// Records the status from the response's final headers in the metrics.
     fn end(&mut self, headers: &HeaderMap) -> Progress {
         if let Some(call) = self.counted.take() {
             call.end(result_code(headers));
@@ -204,7 +206,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                         return self.end(response.headers());
                     }
                     if let Outgoing::Stream(_) = response.body() {
-                        // A stream of responses has its own share.
+                        // A streaming response has its own memory reservation.
                         self.memory.resize(0);
                     }
                     self.state = State::Sending(response.into_body(), Bytes::new());
@@ -230,7 +232,7 @@ impl<F: Future<Output = Response<Outgoing>>> Stream<F> {
                     windows.connection -= length as i64;
                 }
                 State::Sending(body, data) => {
-                    // An empty slice still holds its memory, for which the handler may wait.
+                    // Drop the empty slice: it still holds memory that the handler may be waiting for.
                     *data = Bytes::new();
                     let Poll::Ready(frame) = Pin::new(body).poll_frame(&mut context) else {
                         self.waiting = None;

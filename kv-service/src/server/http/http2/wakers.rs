@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Wake, Waker};
 
-/// The streams that were woken, in that order.
+/// A FIFO queue of woken streams.
 #[derive(Default)]
 pub(super) struct Woken(Mutex<State>);
 
@@ -29,7 +29,7 @@ impl Woken {
         ready.append(&mut state.streams);
     }
 
-    /// Makes the next woken stream wake `task`. Returns `false` if a stream was woken already.
+    /// Registers `task` to be woken with the next stream. Returns `false` if a stream is already queued.
     pub(super) fn wait(&self, task: &Waker) -> bool {
         let mut state = self.state();
         state.task = state.streams.is_empty().then(|| task.clone());
@@ -37,7 +37,7 @@ impl Woken {
     }
 }
 
-/// The waker of one stream.
+/// Adds one stream to its connection's queue when woken.
 pub(super) struct StreamWaker {
     stream: u32,
     is_queued: AtomicBool,
@@ -50,7 +50,7 @@ impl StreamWaker {
         Arc::new(Self { stream, is_queued: AtomicBool::new(true), woken: Arc::clone(woken) })
     }
 
-    /// Records that the connection polls the stream now.
+    /// Called before polling the stream, so that the next wakeup queues it again.
     pub(super) fn dequeue(&self) {
         self.is_queued.swap(false, Ordering::AcqRel);
     }

@@ -1,4 +1,4 @@
-//! Describes the node that has served a page, so that the key browser can address its undo commands.
+//! Describes the node that served a page, so that the key browser's undo commands target the right cluster.
 
 use kv_client::escape::shell_bytes;
 use serde::Serialize;

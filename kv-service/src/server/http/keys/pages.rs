@@ -11,7 +11,7 @@ use crate::server::rpc::{Api, errors};
 use crate::service::Use;
 use crate::store::{ChangeFilter, Changes, Level, LevelEntry, Revision, Store, View};
 
-/// A page as it is sent. The released types lack the fields that only the key browser needs.
+/// The wire format: the public `Page` type, plus fields that only the key browser needs.
 #[derive(Serialize)]
 struct Served<T> {
     #[serde(flatten)]
@@ -124,7 +124,7 @@ impl<'a> Reader<'a> {
             };
             return Err(Status::new(Code::NotFound, reason));
         };
-        // A copy, its base64, and the page.
+        // Reserve memory for a copy of the value, its base64 encoding, and the JSON page.
         let _memory = self.api.reserve(Use::Results, 4 * found.value.len())?;
         let lease = Some(found.meta.lease).filter(|lease| *lease != 0);
         Ok(self.encode(page::Version {

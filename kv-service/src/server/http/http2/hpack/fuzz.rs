@@ -4,7 +4,7 @@ use super::*;
 use crate::fuzz::{SEPARATOR, Target, parts};
 
 impl Target {
-    /// The headers of HTTP/2.
+    /// Fuzzes HTTP/2 header compression.
     pub const HPACK: Self = Self { check, seeds };
 }
 
@@ -62,7 +62,7 @@ fn follow_encoder(orders: &[&[u8]]) {
     }
 }
 
-/// Encodes a text in the Huffman code.
+/// Huffman-encodes a string.
 fn coded(text: &[u8]) -> Vec<u8> {
     static CODES: LazyLock<Vec<u64>> = LazyLock::new(|| {
         let all = || huffman::LENGTHS.into_iter().zip(0_u16..);
