@@ -11,7 +11,7 @@ use raft_snapshot::{SnapshotFiles, SnapshotThread};
 
 use crate::node::data_dir::{DataDirectory, FolderError};
 
-/// The disk, the threads, the clock and the random numbers of a node.
+/// Provides a node's disk, threads, clock and randomness.
 pub(crate) trait Host {
     type Fs: Fs;
     type Log: LogStore + Send + 'static;
@@ -38,7 +38,7 @@ pub(crate) trait Host {
     fn seed(&self) -> u64;
 }
 
-/// The host of a real process.
+/// The production host, backed by the operating system.
 pub(crate) struct Os;
 
 impl Host for Os {

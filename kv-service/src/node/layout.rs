@@ -8,8 +8,8 @@
 //!          DIR/member/snap              a plain file
 //!          DIR/member/wal/….wal         a placeholder, created once the node has its identity
 //! ```
-//! Scripts reset a member by deleting `member`, and test `member/wal` to learn whether it has data. So a new directory of
-//! `kvd etcd` is nested. No directory changes its layout.
+//! Scripts reset a member by deleting `member`, and check for `member/wal` to see whether it has data, so `kvd etcd` uses
+//! the nested layout for new directories. An existing directory always keeps its layout.
 //!
 //! Invariant (etcd fails here): etcd needs the directories `member` and `member/snap`. A plain file in their place
 //! makes etcd exit before it writes anything. Older releases mistake `member/snap` for etcd's data, and refuse the
@@ -23,14 +23,14 @@ use crate::node::data_dir::{LOCK, LOG, SNAPSHOTS};
 
 pub(crate) const MEMBER: &str = "member";
 
-/// The database and the log of etcd, in [`MEMBER`].
+/// Paths of etcd's database and WAL, relative to [`MEMBER`].
 pub(crate) const ETCD_DATABASE: &str = "snap/db";
 pub(crate) const ETCD_LOG: &str = "wal";
 
-/// The temporary directory of a takeover.
+/// Staging directory for a takeover (the in-place migration of etcd's data).
 pub(crate) const UNFINISHED: &str = "takeover.part";
 
-/// The name of etcd's directory `member` after the takeover.
+/// What etcd's `member` directory is renamed to after a takeover.
 pub(crate) const ASIDE: &str = "etcd.old";
 
 const ETCD_SNAPSHOTS: &str = "snap";
@@ -49,12 +49,12 @@ pub(crate) fn needs_takeover(dir: &Path) -> bool {
     displaced_member(dir).is_some() || Contents::of(dir) == Contents::Etcd
 }
 
-/// Like [`unfinished_switch`], unless etcd has a database here again. That switch then predates a rollback.
+/// Like [`unfinished_switch`], but `None` if etcd's database is back in place, which means a rollback followed.
 pub(crate) fn displaced_member(dir: &Path) -> Option<PathBuf> {
     unfinished_switch(dir).filter(|_| !dir.join(MEMBER).join(ETCD_DATABASE).exists())
 }
 
-/// The place of etcd's directory `member` within [`UNFINISHED`].
+/// Finds etcd's `member` directory if an interrupted takeover left it in [`UNFINISHED`].
 pub(crate) fn unfinished_switch(dir: &Path) -> Option<PathBuf> {
     let unfinished = dir.join(UNFINISHED);
     let exchanged = unfinished.join(MEMBER);
@@ -69,12 +69,10 @@ pub(crate) fn aside(dir: &Path, nests: bool) -> PathBuf {
     if nests { dir.join(MEMBER).join(ASIDE) } else { dir.join(ASIDE) }
 }
 
-/// The first free path `dir/NAME.old-N`, to which files can move without overwriting older ones.
+/// Returns the first unused path of the form `dir/NAME.old-N`, for moving files aside.
 pub(crate) fn unused_old_path(dir: &Path, name: &str) -> PathBuf {
     let mut paths = (1..).map(|number| dir.join(format!("{name}.old-{number}")));
-    paths
-        .find(|path| path.symlink_metadata().is_err())
-        .expect("a directory has fewer files than there are numbers")
+    paths.find(|path| path.symlink_metadata().is_err()).expect("some numeric suffix is unused")
 }
 
 /// What a data directory contains.
@@ -84,7 +82,7 @@ pub(crate) enum Contents {
     Flat,
     Nested,
     Etcd,
-    /// The data of `kvd`, and other data of `kvd` or of etcd.
+    /// `kvd` data alongside a second data set, from `kvd` or etcd.
     Several,
     /// The path is the `member` subdirectory of a data directory.
     Member,
@@ -108,7 +106,7 @@ impl Contents {
         }
     }
 
-    /// Why no node can use the directory `dir` as it is.
+    /// Returns an error message if these contents make `dir` unusable for a node.
     pub(crate) fn objection(self, dir: &Path) -> Option<String> {
         let problem = match self {
             Self::Nothing | Self::Flat | Self::Nested => return None,
@@ -133,7 +131,7 @@ fn is_nested(member: &Path) -> bool {
     member.join(NESTED).is_dir() || member.join(ETCD_SNAPSHOTS).is_file()
 }
 
-/// Beside etcd's data, a directory `log` can have other files, so only the lock file shows that it is ours.
+/// An etcd data directory may contain an unrelated `log` directory, so if `member` exists, require our lock file too.
 fn is_flat(dir: &Path) -> bool {
     let member = dir.join(MEMBER);
     let has_data = dir.join(LOG).is_dir() || dir.join(SNAPSHOTS).is_dir();
@@ -146,20 +144,20 @@ pub(crate) fn data(dir: &Path) -> PathBuf {
     if is_nested(&member) && !is_flat(dir) { member.join(NESTED) } else { dir.to_owned() }
 }
 
-/// The inverse of [`data`]: the directory that the operator names.
+/// The inverse of [`data`]: returns the data directory as the operator configured it.
 pub(crate) fn root(data: &Path) -> &Path {
     let above = data.ancestors().nth(2).filter(|dir| self::data(dir) == data);
     above.unwrap_or(data)
 }
 
-/// Gives a directory without data the nested layout. Locking the data makes the new directories durable.
+/// Sets up the nested layout in an unused directory. The new directories are fsynced later, when the lock is taken.
 pub(crate) fn nest(dir: &Path) -> io::Result<()> {
     let member = dir.join(MEMBER);
     fs::create_dir_all(&member)?;
     add_notice(&member.join(ETCD_SNAPSHOTS))
 }
 
-/// Enforces invariant `etcd fails here`, and tells scripts that the node has data.
+/// Creates the marker files that enforce invariant `etcd fails here` and tell scripts that the node has data.
 pub(crate) fn mark(dir: &Path) -> io::Result<()> {
     let member = dir.join(MEMBER);
     if data(dir) == dir {
@@ -177,7 +175,7 @@ fn add_notice(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(()),
         created => created?,
     };
-    // An empty file has the same effect, and needs no free block.
+    // Ignore write errors such as a full disk: an empty file works just as well.
     _ = file.write_all(NOTICE.as_bytes());
     File::open(path.parent().unwrap_or(path))?.sync_all()
 }

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::address::Address;
 
-/// A node waits longer than this for the first bytes of a caller.
+/// How long to wait for a proxy to close a connection. Shorter than a node's timeout for a caller's first bytes.
 const PROXY_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How connections are encrypted.
@@ -33,7 +33,7 @@ pub struct Encryption {
 #[derive(Clone)]
 pub(crate) struct Network {
     connector: Arc<dyn Connector>,
-    /// Set if the connections to some members use TLS, and those to others do not.
+    /// Set if only some members are reached over TLS.
     pub(crate) per_member: Option<Arc<dyn PeerConnectors>>,
     #[cfg(feature = "tls")]
     peer_tls: Option<Arc<Tls>>,
@@ -79,7 +79,7 @@ impl Network {
         listener
     }
 
-    /// Opens the connections with `connector` instead of TCP, below TLS if the node uses it.
+    /// Replaces TCP with `connector` for outgoing connections. TLS, if enabled, is layered on top.
     pub(crate) fn dialing(mut self, connector: Arc<dyn Connector>) -> Self {
         self.connector = connector;
         #[cfg(feature = "tls")]
@@ -119,8 +119,8 @@ impl Network {
     }
 }
 
-/// A placeholder identity for tools that query nodes. The tool's data directory may be a copy of a running node's, so
-/// its id cannot be used.
+/// A placeholder identity for tools that query nodes. A tool cannot use the node id in its data directory, which may have
+/// been copied from a running node.
 pub(crate) fn anonymous(name: &str) -> Local {
     let node_id = NodeId::new(u64::MAX).expect("not zero");
     let (peer_address, client_address, cluster_id, join) = Default::default();
@@ -141,12 +141,12 @@ pub(crate) fn has_answered(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
-/// Whether the address accepts a connection, and closes it before either side has sent a byte. A proxy does that while
-/// its node is down. A running node waits for the caller, even if it would reject whatever the caller sends.
+/// Detects a proxy whose backend node is down: it accepts a connection and closes it before any data is sent. A running
+/// node always waits for the caller to send first.
 pub(crate) async fn is_idle_proxy(connector: &dyn Connector, address: &str) -> bool {
     let read = async {
         let mut stream = match connector.connect(address).await {
-            // A node without TLS also ends a TLS handshake, so only a silent connection tells the two apart.
+            // A plaintext node also aborts a TLS handshake. To rule that out, reconnect and send nothing.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 PeerConnector.connect(address).await?
             }

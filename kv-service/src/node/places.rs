@@ -12,10 +12,10 @@ use tokio::time::timeout;
 
 use super::data_dir::{SideFiles, SmallFile};
 
-/// A hanging disk must not delay a shutdown for longer.
+/// Limits how long a hung disk can delay shutdown.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns a channel with the contents of the file, and stores its changes until the transport ends.
+/// Loads `file` into a watch channel, and writes every update back until the transport drops the sender.
 pub(super) fn keep<T>(files: SideFiles, file: SmallFile) -> watch::Sender<T>
 where
     T: Clone + Default + PartialEq + Serialize + DeserializeOwned + Send + Sync + 'static,
@@ -30,7 +30,7 @@ where
     sender
 }
 
-/// Records a clean shutdown, after which this directory may move even to an address where a clone was detected.
+/// Records a clean shutdown. The node may then restart at any address, even one where a clone was detected.
 pub(crate) async fn record_clean_stop(files: &SideFiles) {
     let files = files.clone();
     let record = spawn_blocking(move || {

@@ -8,10 +8,10 @@ use raft_core::types::LogIndex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// The interval of an idle node. Some changes have no event, such as another process that fills the disk.
+/// Polling interval while idle. Catches changes that raise no event, such as another process filling the disk.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Remembers the state of the node at the start of a loop's last check.
+/// The timer for one loop. Tracks whether the node has changed since the loop's previous check.
 pub(crate) struct Poller<M: StateMachine> {
     node: NodeHandle<M>,
     observed: watch::Receiver<Observation>,
@@ -30,8 +30,8 @@ impl<M: StateMachine> Poller<M> {
         }
     }
 
-    /// Waits for `interval`. Unless the loop `has_work`, also waits until the node has applied an entry or changed its
-    /// role since the last check, but at most for [`IDLE_INTERVAL`].
+    /// Sleeps for at least `interval`. If `has_work` is false, keeps sleeping (up to [`IDLE_INTERVAL`]) until the node
+    /// has applied an entry or changed role since the previous check.
     pub(crate) async fn wait(&mut self, interval: Duration, has_work: bool) {
         let now = Instant::now();
         while self.idle_check_at <= now {

@@ -1,7 +1,7 @@
 //! Performs membership changes on the leader, for `kvctl`, the etcd API and `Replica`.
 //!
-//! The consensus module checks whether a change is valid. This module also checks whether enough voters would be
-//! reachable after the change. Otherwise the cluster could no longer commit entries, and could not undo the change.
+//! The consensus module checks that a change is valid. This module adds a check that a quorum would still be reachable
+//! afterwards, because a cluster without one can commit nothing, not even an entry that undoes the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -15,7 +15,7 @@ use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, NodeId};
 use tokio::time::{Instant, sleep};
 
-/// Why a membership change failed or has an unknown outcome. `D` is the caller's own reason.
+/// Why a membership change failed or has an unknown outcome. `D` is the error type of the caller's `plan`.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unchanged<D = Infallible> {
     #[error("{0}")]
@@ -32,13 +32,13 @@ pub(crate) enum Unchanged<D = Infallible> {
 /// The membership changes, and the new per-member metadata (notes).
 pub(crate) type Plan = (Vec<MemberChange>, BTreeMap<NodeId, Vec<u8>>);
 
-/// The pause before the next attempt, while an earlier change is in progress or the leader is new.
+/// Retry delay while an earlier change is in progress or the leader has only just been elected.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Carries out what `plan` derives from the committed members. Waits for an earlier change until `deadline`.
+/// Calls `plan` with the committed configuration and proposes the resulting changes. Retries until `deadline` while an
+/// earlier change is in progress.
 ///
-/// A voter counts as reachable if it has answered this leader within `silence`, even if it has failed since. `None`
-/// skips the check.
+/// A voter is considered reachable if it responded within the last `silence`. `None` skips the quorum check.
 pub(crate) async fn change_members<M: StateMachine, D>(
     node: &NodeHandle<M>,
     silence: Option<Duration>,
@@ -55,7 +55,7 @@ pub(crate) async fn change_members<M: StateMachine, D>(
     }
 }
 
-/// Whether the same change can succeed a little later.
+/// Whether the error is transient, so that the change is worth retrying.
 pub(crate) const fn is_early(error: &ChangeError) -> bool {
     matches!(error, ChangeError::InProgress { .. } | ChangeError::TooEarly | ChangeError::Outdated)
 }
@@ -77,7 +77,7 @@ async fn attempt<M: StateMachine, D>(
         return Err(ProposeError::Change(ChangeError::InProgress { index: seen.configuration_index }).into());
     }
     let (changes, notes) = plan(&members).map_err(Unchanged::Denied)?;
-    // An invalid change is not refused here, because the consensus module refuses it later.
+    // Skip the quorum check for an invalid change, which the consensus module will reject anyway.
     if let Some((silence, next)) = silence.zip(members.changed(&changes).ok()) {
         // New members have not sent anything yet, so they count as unreachable.
         let recent = || status.peers.iter().filter(|peer| peer.silent_for < silence);
@@ -85,24 +85,24 @@ async fn attempt<M: StateMachine, D>(
             recent().filter(|peer| peer.was_heard).map(|peer| peer.id).chain([status.id]).collect();
         let halves = [&next.quorum().incoming, &next.quorum().outgoing];
         let checked = halves.into_iter().try_for_each(|voters| check_quorum(&next, voters, &reachable));
-        // A new leader does not know yet which of its peers run.
+        // A new leader does not know yet which peers are up, so return a retryable error.
         checked.map_err(
             |at_risk| if recent().any(|peer| !peer.was_heard) { too_early.into() } else { at_risk },
         )?;
     }
     let mut extra = ExtraChange::default();
-    // The plan and the check hold only for these members. A change must not add a member that was just removed.
+    // Make the change conditional on this configuration, so that a stale plan cannot re-add a removed member.
     (extra.based_on, extra.notes) = (Some(members), notes);
     let changed = node.change_members_with(changes, extra).await;
-    // A refused change may be a retry whose first attempt has already removed this leader.
+    // Wait after a rejection too: this may be a retry of a change that already removed this leader.
     if matches!(changed, Ok(_) | Err(ProposeError::Change(_))) {
         await_step_down_if_removed(node, status.id).await;
     }
     Ok(changed?)
 }
 
-/// Fails if fewer than a majority of `voters` are reachable. Without a joint configuration, the list of outgoing
-/// voters is empty.
+/// Fails unless a majority of `voters` is reachable. An empty list passes, because there are no outgoing voters outside a
+/// joint configuration.
 fn check_quorum<D>(
     next: &Configuration,
     voters: &[NodeId],
@@ -118,7 +118,7 @@ fn check_quorum<D>(
 }
 
 /// If this node is the leader but no longer a voter, waits until it has transferred leadership and stepped down.
-/// Otherwise the operator could get the answer and stop the node before the transfer, which would force an election.
+/// Responding earlier would let the operator stop the node before the transfer, forcing an election.
 async fn await_step_down_if_removed<M: StateMachine>(node: &NodeHandle<M>, id: NodeId) {
     let has_left = |seen: &Observation| {
         seen.role != RoleName::Leader

@@ -24,7 +24,7 @@ pub(crate) const LEFT_BEHIND: &str = "\
     a node of the old cluster can rejoin: move its data aside, start it with --join-existing and with the recovered \
     node in --join, and add it with kvctl member add";
 
-/// The settings and the commands that an operator uses.
+/// The setting names, commands and recovery steps to quote in error messages.
 pub(crate) struct RemedyTexts {
     pub(crate) list: &'static str,
     pub(crate) list_noun: &'static str,
@@ -36,7 +36,7 @@ pub(crate) struct RemedyTexts {
     pub(crate) add_new: &'static str,
     /// The steps for a member that has lost its directory.
     pub(crate) replace: &'static str,
-    /// The steps for a member of a cluster that was recovered without it.
+    /// The steps for a member that was left out when its cluster was recovered.
     pub(crate) rejoin: &'static str,
     /// The steps for a node that was removed.
     pub(crate) add_again: &'static str,
@@ -63,7 +63,7 @@ impl RemedyTexts {
         create_at_once: "start this node once with --create-at-once",
     };
 
-    /// The flags and the tools of etcd.
+    /// `kvd etcd` and `etcdctl`.
     pub(crate) const ETCD: &Self = &Self {
         list: "--initial-cluster",
         list_noun: "--initial-cluster",
@@ -81,7 +81,7 @@ impl RemedyTexts {
         create_at_once: "start this node once with the environment variable KV_CREATE_AT_ONCE=true",
     };
 
-    /// The functions of `Replica`.
+    /// The `Replica` API.
     pub(crate) const LIBRARY: &Self = &Self {
         list: "the list of replicas",
         list_noun: "list of replicas",

@@ -44,16 +44,16 @@ pub(crate) struct Wired<M: StateMachine> {
     pub(crate) log_reserve: Reserve,
     pub(crate) traffic: Arc<Statistics>,
     pub(crate) forwarder: Forwarder,
-    /// The streams on which other nodes call this one, see `calls::Server`.
+    /// Incoming RPC streams from other nodes. See `calls::Server`.
     pub(crate) streams: mpsc::Receiver<PeerStream>,
 }
 
-/// The maximum number of accepted streams that wait for `calls::Server`.
+/// The maximum number of accepted streams queued for `calls::Server`.
 const WAITING_STREAMS: usize = 64;
 
 impl<F: Fs> Connected<F> {
-    /// Starts the log and the snapshot store, then the transport and the node's task. The host sets the
-    /// clock of `extra`.
+    /// Starts the log and the snapshot store, then the transport and the node's task. Overwrites `extra.clock` with the
+    /// host's clock.
     pub(crate) fn start<M: StateMachine>(
         self,
         host: &impl Host<Fs = F>,
@@ -81,9 +81,9 @@ impl<F: Fs> Connected<F> {
         transport.streams = Some(accepted);
         transport.places = Some(places::keep(files.clone(), SmallFile::Addresses));
         transport.lineage = Some(places::keep(files, SmallFile::Lineage));
-        // Connections that never finish a handshake must leave most slots to the members.
+        // Cap pending handshakes, so that stalled connections cannot crowd out members.
         let max_pending_handshakes = max_incoming.div_ceil(4);
-        // A snapshot may have as many bytes in flight as entries may, a limit that follows the node's memory.
+        // Size the snapshot window from the in-flight limit for log entries, which scales with the node's memory.
         let defaults = raft_net::Options::default();
         let chunks = raft.max_inflight_bytes / raft_snapshot::Options::default().chunk_bytes as usize;
         let options = raft_net::Options {
@@ -106,8 +106,8 @@ impl<F: Fs> Connected<F> {
     }
 }
 
-/// If this node leads, transfers leadership to another member before the node stops. The cluster
-/// then has a new leader without waiting for an election timeout.
+/// If this node is the leader, transfers leadership before shutdown, so that the cluster need not wait for an election
+/// timeout.
 pub(crate) async fn transfer_leadership<M: StateMachine>(node: &NodeHandle<M>, limit: Duration) {
     if node.observe().borrow().role != RoleName::Leader {
         return;

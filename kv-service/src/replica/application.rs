@@ -40,7 +40,7 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// The type of the replies to commands.
     type Reply: Send + 'static;
 
-    /// Applies a command. To refuse a command, return a reply that contains the refusal.
+    /// Applies a command. To reject it, return a reply that describes the error.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
     /// The application version. Increment it whenever the commands, the state's fields or the behaviour of `apply`
@@ -48,17 +48,18 @@ pub trait Application: Clone + Serialize + DeserializeOwned + Send + 'static {
     /// version once all members support it.
     const VERSION: u32 = 1;
 
-    /// Applies a command by the rules of `version`, which the cluster had when the command was proposed. A command that
-    /// was proposed just before the version was raised can follow commands of the new version.
+    /// Applies a command with the semantics of `version`, the cluster's version when the command was proposed. Around an
+    /// upgrade, an old-version command may appear in the log after new-version commands.
     ///
-    /// The replica calls only this method. Implement it if a rule changes, and let `apply` call it with `VERSION`.
+    /// The replica always calls this method rather than `apply`. Override it when a command's behaviour changes between
+    /// versions, and have `apply` delegate to it with `VERSION`.
     fn apply_at(&mut self, version: u32, command: Self::Command) -> Self::Reply {
         _ = version;
         self.apply(command)
     }
 
-    /// Returns the conversions for a version below [`VERSION`](Self::VERSION), or `None` if the binary no longer
-    /// supports it. A replica stops when it meets a command or a snapshot of such a version.
+    /// Returns the conversions for a version below [`VERSION`](Self::VERSION), or `None` if the binary no longer supports
+    /// it. A command or snapshot with an unsupported version stops the replica.
     #[must_use]
     fn old_version(version: u32) -> Option<OldVersion<Self>> {
         _ = version;
@@ -90,7 +91,7 @@ impl<A: Application> StateMachine for Simple<A> {
                 codec::<A>().decode(entry.payload).map(|(version, command)| self.0.apply_at(version, command))
             };
             let reply = (entry.kind == EntryKind::Normal).then(|| {
-                // The node halts after the error, so nothing reads the state that the panic has left.
+                // Unwind safety: the error halts the node, so partially updated state is never read.
                 catch_unwind(AssertUnwindSafe(apply))
                     .unwrap_or_else(|panic| Err(format!("causes a panic: {}", panic_text(&*panic))))
             });
@@ -170,7 +171,7 @@ struct Frozen<A> {
     version: u32,
 }
 
-/// `expected` is the state's enum variant checksum, from `digest::variants`.
+/// Checks that a snapshot decodes. `expected` is the original state's checksum from `digest::variants`.
 fn check<A: Application>(written: &mut dyn Read, expected: Option<u64>) -> io::Result<()> {
     let state =
         read_state::<A>(written).map_err(|error| io::Error::other(format!("{error}. {UNSUPPORTED}")))?;
@@ -192,9 +193,9 @@ impl<A: Application> SnapshotView for Frozen<A> {
 
     fn write_unchecked(&self, out: &mut dyn Write) -> io::Result<Option<SnapshotCheck>> {
         let expected = match conversions::<A>(self.version) {
-            // The old type can lack variants of the new one.
+            // Skip the variant checksum, because the old type may have different enum variants.
             Ok(Some(old)) => old.form.write(&*self.state, self.version, out).map(|()| None)?,
-            // A new cluster is briefly at version 1, even if its binary never supported that version.
+            // Use the current format on error too: a new cluster starts at version 1 even if that is unsupported.
             Ok(None) | Err(_) => Own.write(&*self.state, A::VERSION, out).map(|()| variants(&*self.state))?,
         };
         Ok(Some(Box::new(move |written| check::<A>(written, expected))))

@@ -18,15 +18,15 @@ use super::{ExtraOptions, Options, Replica, recovery, schemas};
 use crate::node::data_dir::founding::{FoundingError, fill, write_alone};
 use file::Head;
 
-/// A restored cluster must not reuse the entry ids of the original or of another restore. A database from there would
-/// otherwise pass for one of its own.
+/// A restore advances the term by a random amount in this range, so its entry ids differ from those of the original
+/// cluster and of other restores. Otherwise a database left over from one of them could be accepted as valid.
 const SKIPPED_TERMS: Range<u64> = 1_000_000..2_000_000;
 
 /// Describes a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backup {
-    /// The last entry that the state contains.
+    /// The last log entry included in the backup.
     pub last: EntryId,
     /// The [application version](super::Application::VERSION) that determines the format of the state.
     pub version: u32,
@@ -48,7 +48,7 @@ pub enum BackupError {
         /// The underlying error.
         source: io::Error,
     },
-    /// No file and no replica were created. The text names the cause, and what to do.
+    /// The request was rejected and nothing was created. The message gives the cause and the fix.
     #[error("backup: {0}")]
     Refused(String),
 }
@@ -64,7 +64,7 @@ impl<M: StateMachine> Replica<M> {
     /// replaced only after the new one is fsynced and verified. The file is readable only by its owner.
     ///
     /// # Errors
-    /// [`BackupError`]. While the state of this replica may be wrong, the call saves only to a new path.
+    /// [`BackupError`]. If this replica's state is suspected to be wrong, overwriting an existing file is an error.
     pub async fn save_backup(&self, path: impl AsRef<Path>) -> Result<Backup, BackupError> {
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(BackupError::Unavailable)?;
         self.comparison.replay_check.checked().await;
@@ -96,15 +96,15 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
-/// Creates the directory of a replica from a backup. The replica is the only member of a new cluster. Start it as usual,
-/// start the others with empty directories, and [add](Replica::add_member) them.
+/// Creates a replica's data directory from a backup, as the only member of a new cluster. Start that replica as usual,
+/// then start the other replicas with empty directories and [add](Replica::add_member) them.
 ///
 /// If the state is in a database, the replica's first start replaces that database's contents with the backup.
 ///
 /// Only the first of [`Options::replicas`] can be restored, because each restore creates a cluster of its own.
 ///
 /// # Errors
-/// [`BackupError`], also if the directory has data, or a listed replica belongs to a cluster.
+/// [`BackupError`], including when the directory already holds data or a listed replica belongs to a cluster.
 pub async fn restore_backup(
     path: impl AsRef<Path>,
     options: &Options,

@@ -23,11 +23,11 @@ pub(super) struct Changer<M: StateMachine> {
 
 impl<M: StateMachine> Changer<M> {
     /// Performs the remaining steps of the change. `goal` is the new member's final role. Returns `None` if the caller
-    /// must retry, and otherwise the reason for a rejection, if any.
+    /// must retry, and `Some(Err(reason))` if the change is rejected.
     pub(super) async fn perform(&self, change: &Change, goal: MemberRole) -> Option<Result<(), String>> {
         let Self { node, election_timeout, old_entries } = self;
         let election_timeout = *election_timeout;
-        // The new member's binary may be unable to convert entries of earlier application versions.
+        // Wait until entries from earlier application versions are compacted: the new member may not decode them.
         if change.add.is_some() && old_entries.is_snapshot_due(node).await {
             return None;
         }

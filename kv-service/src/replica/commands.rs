@@ -13,7 +13,7 @@ use super::shape::Shape;
 type Decode<C> = Box<dyn Fn(Stored<'_>) -> Result<C, String>>;
 type Encode<C> = Box<dyn Fn(&C) -> Option<Result<Vec<u8>, Unencodable>>>;
 
-/// Converts commands from and to their type in one earlier version. See
+/// Converts between the current command type and that of an earlier version. See
 /// [`DiskApplication::old_version`](super::DiskApplication::old_version).
 #[must_use]
 #[non_exhaustive]
@@ -44,8 +44,8 @@ impl<C> fmt::Debug for OldCommands<C> {
     }
 }
 
-/// Returns the conversions for `version`, or `None` if that is the `newest` one. The error completes a sentence whose
-/// subject is the stored value.
+/// Returns the conversions for `version`, or `None` if it equals `newest`. The caller prefixes the error text with a
+/// subject, such as "the command in entry 7".
 pub(super) fn conversions<T>(
     version: u32,
     newest: u32,

@@ -1,8 +1,8 @@
 //! Detects divergence by comparing the members' state digests (hashes).
 //!
-//! In each *round*, the leader picks a log index, every member computes its digest at exactly that index, and the
-//! leader broadcasts the result. Nothing is written to the log. An idle cluster uses its last index. Under load, the
-//! leader picks a future index, and looks further ahead until the request reaches the members in time.
+//! In each *round*, the leader picks a log index, every member computes its digest at exactly that index, and the leader
+//! broadcasts the result. Nothing is written to the log. An idle cluster uses its last index. Under load, the leader
+//! picks a future index, and increases the margin whenever a member has already applied past it.
 //!
 //! Every replica also runs a round at startup and at shutdown. Otherwise a fast rolling upgrade could replace all old
 //! binaries before the leader's next round.
@@ -29,22 +29,22 @@ use crate::node::calls::forward::Forwarder;
 use round::Answer;
 pub(super) use round::Round;
 
-/// A member waits this long for the entry.
+/// How long a member waits for the requested index to be applied.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The leader waits this long for the digest of a large state.
+/// How long the leader waits for a member's digest. Generous, to allow for large states.
 const DIGEST_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// How long the final round may delay shutdown.
 const SHUTDOWN_ROUND_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The pause while a starting replica waits for a leader.
+/// Polling interval while waiting for a leader at startup.
 const START_PAUSE: Duration = Duration::from_millis(50);
 
-/// Attempts at the startup round.
+/// Maximum number of attempts for the startup round.
 const FIRST_ATTEMPTS: u32 = 3;
 
-/// The pause after a comparison is at least this multiple of the time that the slowest digest took.
+/// The minimum delay between rounds, as a multiple of the slowest member's digest time.
 const PAUSE_FACTOR: u32 = 100;
 
 pub(super) struct Comparison<M: StateMachine> {
@@ -61,11 +61,11 @@ pub(super) struct Comparison<M: StateMachine> {
 
 #[derive(Default)]
 struct State {
-    /// The newest digest, so that an idle replica computes it only once.
+    /// Caches the latest digest, so that an idle replica does not recompute it.
     known: Option<(DigestRequest, Fingerprint)>,
     /// How long that digest took.
     took: Duration,
-    /// How many entries ahead of the log the next digest request points.
+    /// Added to the last log index to choose the next round's index.
     distance: u64,
     difference: Option<Difference>,
 }
@@ -105,7 +105,7 @@ impl<M: StateMachine> Comparison<M> {
         }
     }
 
-    /// Waits for a running digest, which can have the files of a state on disk open.
+    /// Waits for any digest in progress, because it may hold database files open.
     pub(super) async fn finish(&self) {
         drop(self.digests.lock().await);
         self.replay_check.close().await;
@@ -120,7 +120,7 @@ impl<M: StateMachine> Comparison<M> {
         self.difference().map(|found| found.to_string()).or_else(|| self.replay_check.problem())
     }
 
-    /// Keeps the result of a comparison. While the groups stay the same, the first report stands.
+    /// Records and logs a round's result, unless the same split between members was already reported.
     pub(super) fn record(&self, found: Option<Difference>) {
         let known = &mut lock(&self.state).difference;
         match (&*known, &found) {
@@ -132,9 +132,8 @@ impl<M: StateMachine> Comparison<M> {
         *known = found;
     }
 
-    /// Stores this replica's digest for the replay check if it matches the majority's. It may not, because the round
-    /// may have counted a digest from before this replica restarted with another binary. `is_trusted` is
-    /// [`Round::is_trusted`], if known.
+    /// Stores this replica's digest for the replay check, provided it matches the majority's. The two can differ if this
+    /// replica restarted with another binary during the round. `is_trusted` is [`Round::is_trusted`], if known.
     pub(super) async fn record_agreement(
         &self,
         question: DigestRequest,
@@ -142,7 +141,7 @@ impl<M: StateMachine> Comparison<M> {
         is_trusted: bool,
     ) {
         let own = self.known(question).filter(|own| !own.differs_from(agreed));
-        // During a known divergence, the majority may be wrong while the correct member is down.
+        // Store nothing during a known divergence: the majority may be wrong, with the correct member down.
         if let Some(fingerprint) = own.filter(|_| self.difference().is_none()) {
             self.replay_check.record(question, fingerprint, is_trusted).await;
         }
@@ -152,7 +151,7 @@ impl<M: StateMachine> Comparison<M> {
         lock(&self.state).known.filter(|(asked, _)| *asked == question).map(|(_, fingerprint)| fingerprint)
     }
 
-    /// Returns `None` if the replica cannot answer now.
+    /// Serves a digest request. Returns `None` if the replica cannot do so right now.
     pub(super) async fn answer(&self, question: DigestRequest) -> Option<Answer> {
         let running = Arc::clone(&self.digests).lock_owned().await;
         let (DigestRequest { at, version }, status) = (question, self.node.status().await?);
@@ -161,7 +160,7 @@ impl<M: StateMachine> Comparison<M> {
         if known.is_some() || !self.is_enabled() {
             return Some(Answer { applied: at, fingerprint: known, took: Duration::ZERO, is_trusted });
         }
-        // A snapshot and a digest together would need two copies of the state.
+        // Decline during a snapshot, to avoid holding two copies of the state.
         if status.is_creating_snapshot {
             return None;
         }
@@ -195,7 +194,7 @@ impl<M: StateMachine> Comparison<M> {
         self.replay_check.check(replayed).await;
     }
 
-    /// Compares the states at startup, and whenever this replica leads or has a replay alarm, until the node stops.
+    /// Runs a round at startup, then periodically while this replica is the leader or its replay check has failed.
     pub(super) async fn run(self: Arc<Self>, replay: Replay) -> Option<()> {
         self.check_replay(replay).await;
         let (interval, mut observed) = (self.interval?, self.node.observe());
@@ -222,7 +221,7 @@ impl<M: StateMachine> Comparison<M> {
         round.slowest().saturating_mul(PAUSE_FACTOR).max(self.interval.unwrap_or_default())
     }
 
-    /// Compares the states once, and tells the members the result. Returns `None` if the node has stopped, or has no cluster.
+    /// Runs one round and broadcasts the result. Returns `None` if the node has stopped or is not in a cluster.
     pub(super) async fn compare(self: &Arc<Self>) -> Option<Round> {
         let round = self.round(None).await?;
         if round.has_other_byte_orders() {

@@ -6,7 +6,7 @@
 use std::ops::Deref;
 use std::time::{Duration, Instant};
 
-/// A copy counts as large if its drop takes this long.
+/// Memory is released only after a drop that takes at least this long, which indicates a large state.
 const LARGE: Duration = Duration::from_millis(2);
 
 pub(super) struct StateCopy<A>(Option<A>);

@@ -1,8 +1,8 @@
 //! The default state digest: a serde serializer that hashes a value. Replicas of different releases compare digests, so
 //! the algorithm must never change.
 //!
-//! Like postcard, it ignores the names of types and fields, and the widths of integers. It also ignores the order in
-//! sequences and maps, because serde does not tell a `HashSet` from a `Vec`. It does not resist an attacker.
+//! Like postcard, it ignores type names, field names and integer widths. It also ignores element order in sequences and
+//! maps, because serde cannot distinguish a `HashSet` from a `Vec`. It is not a cryptographic hash.
 //!
 //! The serializer has two more modes, selected by `READING`: one hashes byte strings in order, like text, and the other
 //! only sums enum variant indexes.
@@ -13,8 +13,8 @@ use std::fmt::Error;
 
 use serde::ser::{self, Serialize, SerializeSeq, Serializer};
 
-/// Returns a digest of a value that ignores the order in its sequences and maps. `None` if serde cannot encode the value.
-/// See [`Application::state_digest`](super::Application::state_digest).
+/// Hashes a value, ignoring element order in sequences and maps. Returns `None` if serialization fails. See
+/// [`Application::state_digest`](super::Application::state_digest).
 pub fn digest_of<T: Serialize + ?Sized>(value: &T) -> Option<u64> {
     read::<UNORDERED, T>(value).map(|digest| digest.value)
 }
@@ -24,13 +24,13 @@ pub(super) fn unordered<T: Serialize>(value: &T) -> Option<(u64, u64)> {
     read::<UNORDERED, T>(value).map(|digest| (digest.value, digest.byte_strings))
 }
 
-/// Like [`digest_of`], but a byte string has the digest of a `String` with the same bytes, so its order counts.
+/// Like [`digest_of`], but hashes byte strings the same way as a `String`, so byte order matters.
 pub(super) fn with_byte_order<T: Serialize>(value: &T) -> Option<u64> {
     read::<BYTE_ORDER, T>(value).map(|digest| digest.value)
 }
 
-/// Returns the sum of the positions of all variants in the value. After a variant with `#[serde(skip)]`, serde reads
-/// each variant as a later one, so the sum of the decoded value differs.
+/// Sums the indexes of all enum variants in the value. Variants declared after a `#[serde(skip)]` variant decode as the
+/// wrong variant, which comparing the sums before and after a round trip detects.
 pub(super) fn variants<T: Serialize>(value: &T) -> Option<u64> {
     read::<VARIANTS, T>(value).map(|digest| digest.value)
 }
@@ -44,7 +44,7 @@ fn read<const READING: u8, T: Serialize + ?Sized>(value: &T) -> Option<Digest<RE
     value.serialize(&mut digest).ok().map(|()| digest)
 }
 
-/// Whether `I` is a collection of bytes whose order is part of its value.
+/// Whether `I` is an ordered collection of bytes.
 fn is_byte_string<I>() -> bool {
     [type_name::<&[u8]>(), type_name::<&Vec<u8>>(), type_name::<&VecDeque<u8>>()].contains(&type_name::<I>())
 }
@@ -94,7 +94,7 @@ impl<const READING: u8> Digest<READING> {
     }
 }
 
-/// Adds the sum of the digests of its elements, and their number.
+/// Hashes a collection independently of order, using the element count and the sum of the element digests.
 struct Unordered<'a, const READING: u8> {
     whole: &'a mut Digest<READING>,
     element: Digest<READING>,
@@ -220,7 +220,7 @@ impl<'a, const READING: u8> Serializer for &'a mut Digest<READING> {
         self.serialize_u128((value << 1 ^ value >> 127).cast_unsigned())
     }
 
-    /// NaN bit patterns differ between CPU architectures.
+    /// Normalizes NaN, whose bit pattern differs between CPU architectures.
     fn serialize_f64(self, value: f64) -> Result<(), Error> {
         self.serialize_u64(if value.is_nan() { u64::MAX } else { value.to_bits() })
     }
@@ -234,7 +234,7 @@ impl<'a, const READING: u8> Serializer for &'a mut Digest<READING> {
         Ok(())
     }
 
-    /// `Bytes` has the encoding of a `Vec<u8>`, so one can replace the other without a new version.
+    /// Hashes `Bytes` like `Vec<u8>`. They encode identically, so applications may swap them without a version bump.
     fn serialize_bytes(self, bytes: &[u8]) -> Result<(), Error> {
         self.collect_seq(bytes)
     }

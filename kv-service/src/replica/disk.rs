@@ -20,12 +20,12 @@ use super::commands::OldCommands;
 /// An application whose state is in a database. Run it with [`DiskReplica`], and test it with `conformance::check`
 /// (feature `testing`).
 ///
-/// Beside your data, the database stores the id of the last log entry that it contains. Both always change in the same
-/// transaction, so after a crash the replica resumes exactly there. A new database must have the same contents on every
-/// replica, and only `apply` and `restore` may change them.
+/// Alongside your data, the database stores the id of the last applied log entry. Both are updated in the same
+/// transaction, so after a crash the replica resumes from exactly that entry. A new database must have the same contents
+/// on every replica, and only `apply` and `restore` may change them.
 ///
-/// Every method, and every [`DatabaseView`], runs on a thread that may block and that belongs to the replica's tokio
-/// runtime. Call an async driver through `Handle::current().block_on`. Heartbeats continue meanwhile.
+/// Every method and every [`DatabaseView`] runs on a blocking thread within the replica's tokio runtime, so it does not
+/// delay heartbeats. Call an async driver through `Handle::current().block_on`.
 pub trait DiskApplication: Send + 'static {
     /// A change to the state. It is encoded like an [`Application`](super::Application)'s command.
     type Command: Serialize + DeserializeOwned;
@@ -33,15 +33,15 @@ pub trait DiskApplication: Send + 'static {
     /// The result of a command.
     type Reply: Send + 'static;
 
-    /// The application's version. Raise it whenever the commands, their effects, the snapshot records or the canonical stream
-    /// change, and
-    /// implement [`old_version`](Self::old_version). The cluster switches to a version once all members support it.
+    /// The application version. Increment it whenever the commands, their effects, the snapshot records or the output of
+    /// `freeze_canonical` change, and implement [`old_version`](Self::old_version). The cluster switches to a version
+    /// once all members support it.
     const VERSION: u32 = 1;
 
     /// Returns the stored entry id, which is [`EntryId::ZERO`] in a new database.
     ///
     /// # Errors
-    /// An error stops the replica, or prevents its start.
+    /// An error stops the replica, or prevents it from starting.
     fn applied(&self) -> Result<EntryId, ApplyError>;
 
     /// Applies a batch, and returns one reply for each command. In a single transaction:
@@ -62,7 +62,7 @@ pub trait DiskApplication: Send + 'static {
     /// Databases such as SQLite pin a transaction's view only at its first read, so read something before returning.
     ///
     /// # Errors
-    /// The snapshot or backup fails. The replica keeps running, and tries again later.
+    /// An error fails only the snapshot or backup. The replica keeps running and retries later.
     fn freeze(&self) -> Result<DatabaseView, ApplyError>;
 
     /// Replaces all data with a snapshot, and stores the entry id that [`SnapshotReader::finish`] returns. Do both in one
@@ -91,20 +91,20 @@ pub trait DiskApplication: Send + 'static {
     }
 }
 
-/// Writes a read transaction's data, and then returns the entry id as read from that same transaction. The replica
-/// discards the snapshot if this id shows that the view has seen a later batch.
+/// Streams the data from a read transaction, then returns the entry id read in that same transaction. The replica
+/// discards the snapshot if the id shows that later writes leaked into the view.
 pub type DatabaseView = Box<dyn FnOnce(&mut SnapshotWriter<'_>) -> Result<EntryId, ApplyError> + Send>;
 
 /// Consecutive log entries for one transaction. See [`DiskApplication::apply`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Batch<C> {
-    /// The entry id that the database must have. Checking it prevents a double apply if a dropped replica is still
-    /// finishing its last batch.
+    /// The entry id that must currently be stored in the database. Checking it prevents a double apply if a dropped
+    /// replica is still finishing its last batch.
     pub previous: EntryId,
     /// The entry id to store.
     pub last: EntryId,
-    /// Each command with the [version](DiskApplication::VERSION) whose rules apply to it. The list can be empty, because
-    /// Raft has entries of its own.
+    /// Each command, paired with the [version](DiskApplication::VERSION) whose semantics it must be applied with. Empty
+    /// if the batch contains only Raft-internal entries.
     pub commands: Vec<(u32, C)>,
 }

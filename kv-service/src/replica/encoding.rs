@@ -3,11 +3,11 @@
 //! ```text
 //! entry   command (postcard) | version u32 | MARK xor the process in the tag u64 | tag [16], see `tags`
 //! ```
-//! The numbers are little-endian. The trailer states where the command ends, so it decodes exactly or not at all.
-//! Earlier releases ignore all bytes after a command, so they read this format, and it needs no cluster version.
+//! Integers are little-endian. The trailer marks where the command ends, so a type that reads too many or too few bytes
+//! fails to decode. Earlier releases ignore trailing bytes, so this format needs no cluster version bump.
 //!
-//! An entry without a trailer has version 1. It comes from an earlier release, or from `Replica::propose`. Its command is
-//! followed by a tag, or by nothing.
+//! Entries written by earlier releases or by `Replica::propose` have no trailer and are treated as version 1. They
+//! consist of the command and an optional tag.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,10 +17,10 @@ use serde::de::DeserializeOwned;
 use super::digest::variants;
 use super::tags::TAG_BYTES;
 
-/// Marks the trailer of format 1.
+/// Magic number that identifies a format 1 trailer.
 pub(super) const MARK: u64 = u64::from_le_bytes(*b"\xf7kv-app1");
 
-/// The length of the trailer of an entry, with the tag.
+/// The trailer length, including the tag.
 pub(super) const TRAILER_BYTES: usize = 12 + TAG_BYTES;
 
 /// The usual reason why postcard fails.
@@ -39,8 +39,8 @@ pub(super) enum Unencodable {
 pub(super) const SKIPPED_VARIANT: &str = "an enum variant decodes as a different variant, because #[serde(skip)] makes serde number the variants after it \
      differently when writing and reading: move the skipped variant to the end";
 
-/// Encodes a value, and checks that the bytes decode as the same variants or their normal form. Bytes that cannot be
-/// decoded would stop all replicas permanently, once they are in the log.
+/// Encodes a value and checks that it decodes to the same enum variants, allowing for a `Deserialize` that normalises
+/// values. An undecodable entry in the log would stop all replicas permanently.
 pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, Unencodable> {
     let bytes = postcard::to_stdvec(value)?;
     match postcard::take_from_bytes::<T>(&bytes)? {
@@ -50,7 +50,8 @@ pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u
     }
 }
 
-/// A `Deserialize` that normalises a value leaves its own result alone. A skipped variant shifts the later ones each time.
+/// Whether another round trip leaves the variants unchanged. Normalisation is idempotent, whereas a `#[serde(skip)]`
+/// variant shifts the variants after it on every round trip.
 fn is_normal_form<T: Serialize + DeserializeOwned>(value: &T) -> bool {
     let Ok(bytes) = postcard::to_stdvec(value) else { return false };
     matches!(postcard::take_from_bytes::<T>(&bytes), Ok((again, [])) if variants(&again) == variants(value))
@@ -75,7 +76,7 @@ pub(super) struct Stored<'a> {
     end: End,
 }
 
-/// What is known about the end of a command.
+/// What follows the command in an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     /// A trailer of this length follows the value.
@@ -97,12 +98,13 @@ impl<'a> Stored<'a> {
         Self { version, bytes, end }
     }
 
-    /// Whether the entry states its version.
+    /// Whether the entry has a trailer.
     pub(super) fn is_sealed(self) -> bool {
         self.end != End::Tag
     }
 
-    /// The same bytes as a command from `Replica::propose`, whose own end can look like a trailer.
+    /// Reinterprets the whole entry as a command, in case a raw `Replica::propose` payload only appears to end in a
+    /// trailer.
     pub(super) fn whole(self) -> Option<Self> {
         self.is_sealed().then_some(Self { version: 1, bytes: self.bytes, end: End::Trailer(0) })
     }
@@ -124,7 +126,7 @@ impl<'a> Stored<'a> {
     }
 }
 
-/// Only a warning, because earlier releases accepted trailing bytes. It backs off, since every entry may be affected.
+/// Warns about trailing bytes, which earlier releases accepted. Rate-limited, since every entry may be affected.
 pub(super) fn warn_of_remainder(bytes: u64) {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed) + 1;

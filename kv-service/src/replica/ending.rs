@@ -42,7 +42,7 @@ pub(super) struct ExitWatcher {
 }
 
 impl ExitWatcher {
-    /// `applied` returns the last applied entry, and `note` the reason for a shutdown that the replica itself has requested.
+    /// `applied` returns the last applied index. `note` returns the reason if the replica initiated its own shutdown.
     pub(super) fn watch(
         task: NodeTask,
         port: oneshot::Receiver<()>,
@@ -94,7 +94,7 @@ impl ExitWatcher {
     }
 }
 
-/// Returns the same listener, and a receiver that completes after its port is closed.
+/// Wraps the listener, and returns a receiver that completes once its port is closed.
 pub(super) fn report_closing(inner: Box<dyn Listener>) -> (Box<dyn Listener>, oneshot::Receiver<()>) {
     let (_open, closed) = oneshot::channel();
     (Box::new(NotifyingListener { inner, _open }), closed)

@@ -8,37 +8,37 @@ use serde::{Deserialize, Serialize};
 
 use super::digest;
 
-/// Replicas store and exchange this type, so the order of the fields is fixed.
+/// Field order is part of the file format and the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Fingerprint {
     pub(super) digest: u64,
-    /// `None` from an earlier release, and from an application with a digest of its own.
+    /// `None` if computed by an earlier release or by a custom `state_digest`.
     pub(super) byte_order: Option<ByteOrder>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ByteOrder {
-    /// The number of byte strings, plus [`HASHED_AS_TEXT`]. Unequal digests mean nothing unless these numbers are equal,
-    /// because a set of bytes can replace a byte string without a new version.
+    /// The number of byte strings, ORed with [`HASHED_AS_TEXT`]. Digests are comparable only if this field matches,
+    /// because an application may replace a byte string with a set of bytes without a version bump.
     strings: u64,
     digest: u64,
 }
 
-/// Releases up to 0.1.5 hash byte strings in another way. This bit keeps either side from warning about that.
+/// Marks the current byte string hash, so that a mismatch with releases up to 0.1.5 causes no false warning.
 const HASHED_AS_TEXT: u64 = 1 << 63;
 
-/// Continues a warning about states that differ only in the order of bytes.
+/// Appended to warnings about states that differ only in byte order.
 pub(super) const BYTE_ORDER_ADVICE: &str = "That is harmless if `Serialize` builds those bytes from a HashMap or HashSet. \
     Otherwise, check that `apply` is deterministic and unchanged";
 
 thread_local! {
-    /// `Application::state_digest` returns only a number, and an application can replace it. So its default leaves the
-    /// rest of its result here.
+    /// Passes the full fingerprint from the default `Application::state_digest` to `Fingerprint::compute`, because that
+    /// overridable method can return only a `u64`.
     static DEFAULT: Cell<Option<Fingerprint>> = const { Cell::new(None) };
 }
 
 impl Fingerprint {
-    /// Returns the default digest of a state.
+    /// Returns the state's default digest, and saves the full fingerprint in `DEFAULT`.
     pub(super) fn note(state: &impl Serialize) -> Option<u64> {
         let (digest, strings) = digest::unordered(state)?;
         let byte_order = match strings {
@@ -56,19 +56,19 @@ impl Fingerprint {
         Some(default.unwrap_or(Self { digest, byte_order: None }))
     }
 
-    /// `String` and `Bytes` have the same encoding, so replacing one with the other is no difference.
+    /// Whether the states diverge. Swapping `String` and `Bytes` is not divergence, since they encode identically.
     pub(super) fn differs_from(self, other: Self) -> bool {
         let orders = self.byte_order.zip(other.byte_order);
         self.digest != other.digest && orders.is_none_or(|(one, other)| one.digest != other.digest)
     }
 
-    /// Whether that replacement would look like divergence to [`differs_from`](Self::differs_from), because the digest
-    /// is custom or comes from an earlier release.
+    /// Whether swapping `String` and `Bytes` would look like divergence to [`differs_from`](Self::differs_from), because
+    /// the digest is custom or comes from an earlier release.
     pub(super) fn is_text_sensitive(self) -> bool {
         self.byte_order.is_none_or(|order| (1..HASHED_AS_TEXT).contains(&order.strings))
     }
 
-    /// Equal states can differ in this way, for example if they serialize a `HashMap` as the bytes of its JSON.
+    /// This can be true even for equal states, for example if a `HashMap` is serialized as JSON bytes.
     pub(super) fn differs_only_in_byte_order(self, other: Self) -> bool {
         let orders = self.byte_order.zip(other.byte_order);
         self.digest == other.digest

@@ -23,13 +23,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CompareError {
-    /// The state or the types differ from those of a member, or from those before the restart.
+    /// This replica's state or types differ from another member's, or from its own before the restart.
     #[error("{0}")]
     Different(String),
     /// No leader has confirmed that this replica is up to date.
     #[error("cannot compare the replicas' states: {0}")]
     Unavailable(#[source] ReadError),
-    /// Too few members have computed a digest in time. The text names them.
+    /// Too few members returned a digest in time. The message names the missing members.
     #[error("cannot compare the replicas' states: {0}")]
     Incomplete(String),
 }
@@ -62,7 +62,7 @@ impl Health {
         loop {
             let Ok(status) = timeout(limit, node.status()).await else {
                 let problem =
-                    "this replica has been unresponsive for seconds: `apply` or a read closure hangs";
+                    "this replica has been unresponsive for several seconds: `apply` or a read closure hangs";
                 *lock(&self.own) = Some(ProblemKind::WritesStalled.with(problem));
                 continue;
             };
@@ -122,7 +122,7 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
         ProblemKind::PeerNetwork.with(NetworkFault::SteppedDown.describe(None))
     } else if is_applying_stuck {
         ProblemKind::WritesStalled.with(format!(
-            "this replica has been stuck at entry {} for seconds: `apply`, `restore` or a background read is slow or \
+            "this replica has been stuck at entry {} for several seconds: `apply`, `restore` or a background read is slow or \
              hangs",
             status.applied.index
         ))
@@ -132,7 +132,7 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
     Some(problem)
 }
 
-/// Describes a leader whose entries do not commit.
+/// Explains why the leader cannot commit entries.
 fn uncommitted(status: &NodeStatus, members: &Configuration) -> String {
     let raft = &status.raft;
     if let Some(fault) = NetworkFault::of(raft, true) {
@@ -153,9 +153,9 @@ fn uncommitted(status: &NodeStatus, members: &Configuration) -> String {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Explains why this replica or its cluster is stuck or may give wrong answers, which member causes it, and what to
-    /// do. An upgrade in progress is a problem only while commands are refused for their version, and a member that is
-    /// down only if it blocks an upgrade.
+    /// Explains why this replica or its cluster is stuck or may return wrong results, which member is responsible, and
+    /// how to fix it. An ongoing upgrade is reported only while commands are being rejected as too new. A member that is
+    /// down is reported only if it blocks an upgrade.
     pub fn problem(&self) -> Option<String> {
         let messages = self.problems().into_iter().map(|problem| problem.message);
         messages.reduce(|all, next| format!("{all}\n{next}"))
@@ -222,18 +222,19 @@ impl<M: StateMachine> Replica<M> {
         Some(ProblemKind::NoLeader.with(text))
     }
 
-    /// Returns the members whose states differ, according to their [digests](super::Application::state_digest). The
-    /// replicas keep running. The result is `None` again when all members have the same digest.
+    /// Returns the members whose states differ, according to their [digests](super::Application::state_digest).
+    /// Divergence does not stop the replicas. Returns `None` again once all digests match.
     pub fn difference(&self) -> Option<Difference> {
         self.comparison.difference()
     }
 
-    /// Waits until this replica has caught up, has reproduced its state from before the restart, and matches the state
-    /// and types of all responding members, which must be a majority. In a rolling upgrade, await this before you stop
-    /// the next replica.
+    /// Waits until this replica has caught up, reproduced its pre-restart state, and verified its state and types against
+    /// every member that responds. A majority must respond. In a rolling upgrade, await this before you stop the next
+    /// replica.
     ///
     /// # Errors
-    /// [`CompareError`]. A digest that has begun within [`ExtraOptions::timeout`](super::ExtraOptions::timeout) can take longer.
+    /// [`CompareError`]. The call may exceed [`ExtraOptions::timeout`](super::ExtraOptions::timeout) to finish a running
+    /// digest.
     pub async fn compared(&self) -> Result<(), CompareError> {
         let deadline = self.proposer.deadline();
         self.proposer.read(Consistency::Linearizable, |_, _| ()).await.map_err(CompareError::Unavailable)?;
@@ -250,8 +251,7 @@ impl<M: StateMachine> Replica<M> {
             }
             let missing = round.missing();
             if missing.is_empty() {
-                let reason =
-                    "members have no digest: see `compare_interval`, `freeze_canonical` and `prepare_digest`";
+                let reason = "some members do not compute a digest: see `compare_interval`, `freeze_canonical` and `prepare_digest`";
                 return Err(CompareError::Incomplete(reason.to_owned()));
             }
             if Instant::now() >= deadline {

@@ -25,10 +25,10 @@ const OLD_LEADER: &str = "the leader runs an older binary; upgrade it first";
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
-    /// Nothing has changed, because this replica cannot learn the current members.
+    /// This replica could not read the current membership. Nothing was changed.
     #[error("members: {0}; check that a majority of the replicas is running")]
     Unavailable(#[source] ReadError),
-    /// Nothing has changed. The text names the cause, and what to do before the next attempt.
+    /// The change was rejected and had no effect. The message gives the cause and the fix.
     #[error("members: nothing has changed: {0}")]
     Refused(String),
     /// The change may still take effect. Retrying is safe; a retry that names an already removed member is refused.
@@ -42,7 +42,7 @@ pub enum MemberError {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Returns the members, including the result of each change that was complete before the call.
+    /// Returns the current members. The result reflects every membership change completed before the call.
     ///
     /// # Errors
     /// [`MemberError::Unavailable`]
@@ -50,8 +50,8 @@ impl<M: StateMachine> Replica<M> {
         Ok(self.configuration().await?.members().to_vec())
     }
 
-    /// Adds the replica that runs at `address`, and returns once it is a voter. Start that replica with an empty
-    /// directory, and with a list of replicas that does not contain its own address.
+    /// Adds the replica running at `address`, and returns once it is a voter. Start the new replica first, with an empty
+    /// directory and a replica list that omits its own address.
     ///
     /// # Errors
     /// [`MemberError`] states whether the members may have changed.
@@ -60,8 +60,8 @@ impl<M: StateMachine> Replica<M> {
         self.put_member(&members, None, address, MemberRole::Voter).await
     }
 
-    /// Like [`add_member`](Self::add_member), but the replica gets no vote, so it never delays a commit. It serves
-    /// commands and reads like any other. The call returns before it has caught up. `add_member` makes it a voter.
+    /// Like [`add_member`](Self::add_member), but adds a non-voting learner and returns without waiting for it to catch
+    /// up. A learner serves commands and reads but never delays a commit. Call `add_member` to promote it.
     ///
     /// # Errors
     /// [`MemberError`] states whether the members may have changed.
@@ -70,9 +70,9 @@ impl<M: StateMachine> Replica<M> {
         self.put_member(&members, None, address, MemberRole::Learner).await
     }
 
-    /// Replaces the member with this name by the replica that runs at `address`. Use it after a member has lost
-    /// its directory: the replica with the empty directory is a new node, even under the old name and address. It
-    /// replaces a learner as a learner.
+    /// Replaces the member `name` with the replica running at `address`. Use this after a member loses its data
+    /// directory, because a replica with an empty directory is a new node even if it reuses the name and address. If the
+    /// old member was a learner, so is its replacement.
     ///
     /// # Errors
     /// [`MemberError`] states whether the members may have changed.
@@ -84,8 +84,8 @@ impl<M: StateMachine> Replica<M> {
         self.put_member(&members, Some(old), address, goal).await
     }
 
-    /// Removes the member with this name, which is its address by default. The leader refuses a removal after
-    /// which fewer than a majority of the voters have answered it within the election timeout. Stop the removed replica afterwards.
+    /// Removes the member `name` (by default, its address). The leader rejects the removal unless it has heard from a
+    /// majority of the remaining voters within the election timeout. Stop the removed replica afterwards.
     ///
     /// # Errors
     /// [`MemberError`] states whether the members may have changed.
@@ -108,11 +108,11 @@ impl<M: StateMachine> Replica<M> {
         goal: MemberRole,
     ) -> Result<(), MemberError> {
         let mut new = self.new_member(address).await?;
-        // The version may have been raised while the new replica started.
+        // Reread the configuration: the version may have been raised while the new replica was starting.
         let now = self.configuration().await?;
         if versions::of(&now) != Some(1) {
             self.check_program(address, &now).await?;
-            // The peer handshake reports at most cluster version 3.
+            // The peer handshake reports at most cluster version 3, so use the cluster's current version instead.
             new.newest_version = now.cluster_version();
         }
         self.check_types(address, &now).await?;
@@ -135,7 +135,7 @@ impl<M: StateMachine> Replica<M> {
             seen.configuration_committed && member.is_some_and(|member| member.role == MemberRole::Voter)
         };
         let mut observed = self.node().observe();
-        // A replica that has replaced itself learns nothing after its removal.
+        // Do not wait if this replica replaced itself, because a removed member receives no more updates.
         let is_voter = old == Some(self.local.node_id)
             || matches!(timeout_at(self.proposer.deadline(), observed.wait_for(votes)).await, Ok(Ok(_)));
         is_voter.then_some(()).ok_or(MemberError::CatchingUp(name))
@@ -150,14 +150,14 @@ impl<M: StateMachine> Replica<M> {
         Ok(call_once(stream, &request, GREETING_TIMEOUT).await.unwrap_or_default())
     }
 
-    /// Refuses the replica at `address` unless its application has at least the version of these members.
+    /// Rejects the replica at `address` if its application version is older than the cluster's.
     async fn check_program(&self, address: &str, members: &Configuration) -> Result<(), MemberError> {
         let answer = self.ask_newcomer(address, Request::Version.encode(Bytes::new())).await?;
         let refusal = SupportedVersions::answered(&answer.head).too_old_for(members);
         refusal.map_or(Ok(()), |reason| Err(MemberError::Refused(format!("at {address}, {reason}"))))
     }
 
-    /// Refuses the replica at `address` if it would misread the data.
+    /// Rejects the replica at `address` if its types are incompatible with the cluster's data.
     async fn check_types(&self, address: &str, members: &Configuration) -> Result<(), MemberError> {
         if address == self.local.peer_address {
             return Ok(());
@@ -246,6 +246,6 @@ impl<M: StateMachine> Replica<M> {
 fn id_of(members: &Configuration, name: &str) -> Result<NodeId, MemberError> {
     members.member_named(name).map(|member| member.id).ok_or_else(|| {
         let names: Vec<_> = members.members().iter().map(|member| member.name.as_str()).collect();
-        MemberError::Refused(format!("no member has the name {name} (expected one of {})", names.join(", ")))
+        MemberError::Refused(format!("no member has the name {name} (members: {})", names.join(", ")))
     })
 }

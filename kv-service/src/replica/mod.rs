@@ -1,9 +1,9 @@
 //! Runs a replica of any state machine. The replica opens a data directory, connects to the other
 //! replicas, and creates a cluster with them.
 //!
-//! `kvd` is such a replica with a server for clients. For your own application, implement
-//! [`Application`], or [`DiskApplication`] if its state is in a database.
-//! This module needs no feature of the crate, and `docs/library.md` is its guide.
+//! `kvd` is essentially a replica plus a client-facing server. For your own application, implement [`Application`], or
+//! [`DiskApplication`] if its state is in a database. This module requires no Cargo features. See `docs/library.md` for a
+//! guide.
 //!
 //! ```no_run
 //! use kv_service::replica::{Application, Options, Replica};
@@ -119,8 +119,8 @@ use versions::Versions;
 
 /// A running replica. Its methods take `&self`, so tasks can share it in an `Arc`.
 ///
-/// If the program drops this value, the replica stops like a killed process, and loses no acknowledged
-/// command. Call [`stop`](Self::stop) before you start another replica in the same directory.
+/// Dropping it stops the replica abruptly, as if the process were killed, but loses no acknowledged commands. Call
+/// [`stop`](Self::stop) before you start another replica in the same directory.
 pub struct Replica<M: StateMachine> {
     proposer: Proposer<M>,
     exit: ExitWatcher,
@@ -136,11 +136,11 @@ pub struct Replica<M: StateMachine> {
     waiting: watch::Receiver<Option<String>>,
     log_stats: Arc<LogStats>,
     traffic: Arc<Statistics>,
-    /// Serves the calls of other replicas.
+    /// Serves RPCs from other replicas.
     callers: calls::Server,
-    /// The tasks that join the cluster, check the disk and compare the states. They end when this field is dropped.
+    /// Background tasks for cluster bootstrap, disk checks and state comparison. Aborted on drop.
     tasks: JoinSet<()>,
-    /// Holds the lock of the data directory. This field is the last one, so it is dropped after all others.
+    /// Holds the data directory lock. Declared last so that it is dropped last.
     directory: Arc<DataDirectory>,
 }
 
@@ -167,28 +167,28 @@ impl<A: Application> Replica<Simple<A>> {
         Self::start_with(options, Simple(application)).await
     }
 
-    /// Replicates a command, and returns its reply when this replica has applied it. The call works on every
-    /// replica. It retries while the leader changes, and applies the command at most once.
+    /// Replicates a command and returns its reply once this replica has applied it. Works on any replica, retries across
+    /// leader changes, and applies the command at most once.
     ///
     /// # Errors
-    /// * [`ProposeError::Unknown`]: the command may be applied, now or later. Either no majority has answered
-    ///   within [`ExtraOptions::timeout`], or this replica has caught up with a snapshot meanwhile.
+    /// * [`ProposeError::Unknown`]: the command may have been applied, or may be later. Either no majority responded
+    ///   within [`ExtraOptions::timeout`], or this replica caught up from a snapshot in the meantime.
     /// * [`ProposeError::TooNew`]: the cluster's version or a member's binary does not support the command, see
     ///   [`Application::VERSION`].
     /// * [`ProposeError::Misread`]: the command would be decoded as a different command.
     /// * All other errors: the command is never applied.
     ///
     /// # Panics
-    /// If postcard does not support the command, see [`Application`]. The command is then not proposed.
+    /// If postcard does not support the command's type (see [`Application`]). Nothing is proposed in that case.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
         let reply = self.execute_with(application::codec::<A>(), command).await?;
         Ok(reply.expect("each command has a reply"))
     }
 
-    /// Calls `look` with the state, and returns its result. A linearizable read sees all commands
-    /// that completed on any replica before the read began. The call works on every replica, and retries
-    /// while the leader changes. `look` must be fast, because heartbeats wait for it. A slow one, such as a clone of a
-    /// large state, belongs in [`read_state_in_background`](Self::read_state_in_background).
+    /// Calls `look` with the state and returns its result. A linearizable read sees all commands that completed on any
+    /// replica before the read began. Works on any replica, and retries across leader changes. `look` must be fast,
+    /// because it blocks heartbeats. For slow reads, such as cloning a large state, use
+    /// [`read_state_in_background`](Self::read_state_in_background).
     ///
     /// # Errors
     /// [`ReadError`] if no leader has confirmed the read within [`ExtraOptions::timeout`].
@@ -203,7 +203,7 @@ impl<A: Application> Replica<Simple<A>> {
         self.read_state(consistency, |state| look(&state.0)).await
     }
 
-    /// Returns a stream with the current state, and then with each command that this replica applies.
+    /// Returns a stream that yields the current state, then each command that this replica applies.
     pub fn events(&self) -> Events<A> {
         Events::new(self.node().clone(), self.applied.subscribe())
     }
@@ -223,7 +223,7 @@ impl<M: StateMachine> Replica<M> {
     /// `Simple(application)`.
     ///
     /// # Errors
-    /// The errors of [`start`](Self::start), and unusable certificates.
+    /// As for [`start`](Self::start). Also fails if the TLS certificates cannot be used.
     pub async fn start_with_extra(
         options: Options,
         extra: ExtraOptions,
@@ -232,9 +232,9 @@ impl<M: StateMachine> Replica<M> {
         start::start(options, extra, None, state_machine, |_, _| Ok(())).await
     }
 
-    /// Like [`start_with_extra`](Self::start_with_extra), but the replica binds no port. It accepts the other replicas from
-    /// `listener`, and dials them with [`ExtraOptions::with_connector`]. So it can share the port of the application,
-    /// which then decides who may connect, unless the replicas use TLS. The replica drops the listener when it stops.
+    /// Like [`start_with_extra`](Self::start_with_extra), but shares the application's port instead of binding one. The
+    /// replica accepts peer connections from `listener`, and dials peers through [`ExtraOptions::with_connector`].
+    /// Without TLS, the application must control who may connect. The listener is dropped when the replica stops.
     ///
     /// # Errors
     /// The errors of [`start_with_extra`](Self::start_with_extra).
@@ -247,7 +247,7 @@ impl<M: StateMachine> Replica<M> {
         start::start(options, extra, Some(Box::new(listener)), state_machine, |_, _| Ok(())).await
     }
 
-    /// Proposes a command in the cluster's version.
+    /// Encodes a command for the cluster's current application version, and proposes it.
     async fn execute_with<C: Serialize + DeserializeOwned>(
         &self,
         codec: Codec<C>,
@@ -272,12 +272,12 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Replicates an encoded command, and returns its reply when this replica has applied it. The call works on
-    /// every replica. The entry contains exactly these bytes, so the replica cannot recognise it after a lost
-    /// answer. Unlike [`execute`](Self::execute), the call therefore retries only attempts that had no effect.
+    /// Replicates an encoded command and returns its reply once this replica has applied it. Works on any replica. The
+    /// entry holds exactly these bytes, with no deduplication tag, so unlike [`execute`](Self::execute) this method
+    /// retries only attempts that are known to have had no effect.
     ///
     /// # Errors
-    /// [`ProposeError::Unknown`] if the command may be applied. After all other errors, it is never applied.
+    /// [`ProposeError::Unknown`] if the outcome is unknown. Any other error means the command will never be applied.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<Applied<M::Reply>, ProposeError> {
         self.proposer.propose(command.into(), None, self.proposer.deadline()).await
     }
@@ -308,8 +308,8 @@ impl<M: StateMachine> Replica<M> {
         self.node().read_in_background(LogIndex::ZERO, |state, _| look(state)).await
     }
 
-    /// Whether this replica leads. Waits until a leader has confirmed its leadership. The answer can be outdated
-    /// at once, so use a command to decide which process may act.
+    /// Whether this replica is the leader. Waits until a leader has confirmed its leadership. The result may be stale by
+    /// the time it is returned, so use a replicated command for mutual exclusion.
     ///
     /// # Errors
     /// The errors of [`read`](Self::read).
@@ -333,30 +333,30 @@ impl<M: StateMachine> Replica<M> {
         self.exit.stopped().await
     }
 
-    /// Returns a stream with the current leader, and then with each change.
+    /// Returns a stream that yields the current leader, then each leader change.
     pub fn leaders(&self) -> Leaders {
         Leaders::new(self.local.node_id, self.node().observe())
     }
 
-    /// Returns the counters and histograms. [`NodeHandle::status`] has the term and the positions in the log.
+    /// Returns the counters and histograms. For the term and log indexes, see [`NodeHandle::status`].
     pub fn metrics(&self) -> Metrics<'_> {
         Metrics { node: self.node().metrics(), log: &self.log_stats, network: &self.traffic }
     }
 
-    /// Returns the handle of the node, which offers more operations than this type.
+    /// Returns the underlying Raft node's handle, for lower-level operations.
     pub const fn node(&self) -> &NodeHandle<M> {
         &self.proposer.node
     }
 
-    /// Stops the replica. A leader first transfers its leadership, so the others need not wait for a timeout.
-    /// When the call returns, the port and the directory are free.
+    /// Stops the replica, and releases its port and directory before returning. A leader transfers leadership first, so
+    /// that the cluster need not wait for an election timeout.
     ///
     /// # Errors
-    /// [`Halt`] if the replica had already stopped, to protect the safety of Raft, or after a panic of an
-    /// [`Application`].
+    /// [`Halt`] if the replica had already halted, either to preserve Raft safety or because the [`Application`]
+    /// panicked.
     ///
     /// # Panics
-    /// If the task of the node has panicked, for example in a [`StateMachine`].
+    /// If the node's task panicked, for example in a [`StateMachine`].
     pub async fn stop(mut self) -> Result<(), Halt> {
         self.comparison.before_stop().await;
         wiring::transfer_leadership(self.node(), self.proposer.forwarder.election_timeout).await;
@@ -378,6 +378,6 @@ impl<M: StateMachine> Drop for Replica<M> {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic never leaves the state of a replica's parts invalid, so a poisoned lock is safe to use.
+    // Ignore poisoning: a panic never leaves the data behind these locks inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -17,12 +17,12 @@ use super::versions;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The pause after a failed snapshot.
+/// Retry delay after a failed snapshot.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) struct OldEntries {
     newest: u32,
-    /// The last entry that needs a conversion, or that raises the version.
+    /// The index that the snapshot must cover: the last old-version command or the version change, whichever is later.
     last: AtomicU64,
     /// Whether the version was raised, and no problem prevents the snapshot.
     is_taking: AtomicBool,
@@ -33,8 +33,8 @@ impl OldEntries {
         Self { newest, last: AtomicU64::new(0), is_taking: AtomicBool::new(false) }
     }
 
-    /// An old-version command can follow the entry that raises the version. Raw entries from `Replica::propose` carry
-    /// no version, so they trigger no snapshot.
+    /// Tracks the last old-version command, which may come after the entry that raises the version. Ignores raw entries
+    /// from `Replica::propose`, which carry no version.
     pub(super) fn observe(&self, block: &Block) {
         if self.newest == 1 {
             return;
@@ -47,7 +47,7 @@ impl OldEntries {
         }
     }
 
-    /// Whether the newest snapshot precedes such an entry.
+    /// Whether the latest snapshot does not cover `last` yet.
     fn need_snapshot(&self, status: &NodeStatus) -> bool {
         status.raft.snapshot.index < LogIndex(self.last.load(Ordering::Relaxed))
     }
@@ -61,7 +61,7 @@ impl OldEntries {
                 .is_some_and(|status| self.need_snapshot(&status) && status.failed_snapshots == 0)
     }
 
-    /// `at_start` is the version of the newest snapshot.
+    /// Waits for the upgrade, then triggers snapshots as needed. `at_start` is the latest snapshot's version at startup.
     pub(super) async fn run<M: StateMachine>(
         self: Arc<Self>,
         at_start: u32,
@@ -73,7 +73,7 @@ impl OldEntries {
         let risen =
             observed.wait_for(|seen| versions::committed(seen).and_then(versions::of) == Some(self.newest));
         let rise = risen.await.ok()?.configuration_index;
-        // The snapshot of an empty cluster, or of a state that was converted, must have the new form too.
+        // Rewrite an old-format snapshot even if the log contains no old-version commands.
         if at_start < self.newest {
             self.last.fetch_max(rise.0, Ordering::Relaxed);
         }

@@ -75,9 +75,9 @@ pub struct OldVersion<A: Application> {
 }
 
 impl<A: Application> OldVersion<A> {
-    /// Converts commands from and to their old type. `to_old` returns `None` for a command that the old version lacks,
-    /// and [`execute`](super::Replica::execute) then refuses it. The state has the same type as before, unless you add
-    /// [`state`](Self::state).
+    /// Sets the conversions between the current and old command types. `to_old` returns `None` for a command that the old
+    /// version cannot express, which [`execute`](super::Replica::execute) then rejects. If the state's type changed too,
+    /// also call [`state`](Self::state).
     pub fn commands<Old: Serialize + DeserializeOwned>(
         from_old: impl Fn(Old) -> A::Command + 'static,
         to_old: impl Fn(&A::Command) -> Option<Old> + 'static,
@@ -85,8 +85,8 @@ impl<A: Application> OldVersion<A> {
         Self { commands: OldCommands::new(from_old, to_old), form: Box::new(Own) }
     }
 
-    /// Converts the state from and to its old type. The round trip must preserve every state that commands of the old
-    /// version can produce. So only commands of the new version may change a new field.
+    /// Sets the conversions between the current and old state types. The round trip must be lossless for every state
+    /// reachable through old-version commands, so only new-version commands may modify a new field.
     pub fn state<Old: Serialize + DeserializeOwned>(
         self,
         from_old: impl Fn(Old) -> A + 'static,

@@ -16,22 +16,21 @@ use crate::node::StartError;
 use crate::node::address::Address;
 use crate::node::network::Network;
 
-/// The options of a [`Replica`](super::Replica). [`ExtraOptions`] has further ones.
+/// The basic settings for a [`Replica`](super::Replica). See also [`ExtraOptions`].
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The directory for the log and the snapshots. Each replica needs its own directory.
     pub dir: PathBuf,
-    /// The name of the replica, which must be unique in the cluster. The function
-    /// [`new`](Self::new) uses the address as the name.
+    /// The replica's name, which must be unique in the cluster. [`new`](Self::new) sets it to the address.
     pub name: String,
     /// The address at which the other replicas reach this replica. The replica also listens on it, unless
     /// [`ExtraOptions::listen`] is set.
     pub address: Address,
-    /// The addresses of the replicas that create the cluster, including this replica. The replicas
-    /// create the cluster when all of them have started. A replica that already belongs to a cluster
-    /// only looks there for members that have moved. If the list lacks this replica, the replica waits until a member adds it.
+    /// The addresses of the initial members, including this replica. The cluster is created once all of them have
+    /// started. After that, the list is used only to find members whose address has changed. A replica that is not in its
+    /// own list waits to be added by an existing member.
     pub replicas: Vec<String>,
-    /// The options of the consensus module, which must be the same on all replicas.
+    /// The Raft settings, which must be the same on all replicas.
     pub raft: raft_core::Options,
     /// Determines when the replica takes snapshots.
     pub snapshots: SnapshotPolicy,
@@ -54,8 +53,8 @@ impl Options {
         }
     }
 
-    /// Creates the options of `count` replicas on this machine, for a test. Each one gets a directory in `dir`, and a
-    /// loopback port. Linux gives that port to no other program within a minute.
+    /// Creates options for a local test cluster of `count` replicas, each with its own subdirectory of `dir` and a
+    /// loopback port. On Linux, the ports stay reserved for a minute.
     ///
     /// # Errors
     /// The system has no free port.
@@ -72,46 +71,45 @@ impl Options {
     }
 }
 
-/// Closes the listener, and leaves a connection of its port in the state TIME_WAIT. The kernel then assigns the port to
-/// no other socket, while a listener that asks for it by number gets it.
+/// Closes the listener, but reserves its port by leaving a connection in TIME_WAIT. The kernel will not hand the port out
+/// as an ephemeral port, but an explicit bind still succeeds.
 fn reserve(listener: TcpListener) -> io::Result<SocketAddr> {
     let address = listener.local_addr()?;
     let mut caller = TcpStream::connect(address)?;
-    // TIME_WAIT is the state of the end that closes first.
+    // Close the server side first, so that it is the side that enters TIME_WAIT.
     listener.accept()?.0.shutdown(Shutdown::Both)?;
-    // A process that another thread is starting has a copy of the listener, which must not keep the port.
+    // Shut down explicitly: a child process being spawned by another thread may hold a copy of the socket.
     _ = rustix::net::shutdown(&listener, rustix::net::Shutdown::Both);
     caller.read_to_end(&mut Vec::new())?;
     Ok(address)
 }
 
-/// Further [`Options`]. Start with the default, and set the fields that you need.
+/// Optional settings that supplement [`Options`]. Start with the default, and set the fields that you need.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ExtraOptions {
     /// The address on which to listen, such as `0.0.0.0:7200`, if it differs from [`Options::address`].
     pub listen: Option<Address>,
-    /// The certificates with which the replicas encrypt their connections and identify each other. The
-    /// certificate of each replica must contain the DNS name `node.kvd`.
+    /// Certificates for mutual TLS between replicas. Each certificate must contain the DNS name `node.kvd`.
     #[cfg(feature = "tls")]
     pub tls: Option<raft_net::tls::TlsFiles>,
-    /// The options of the log.
+    /// The WAL settings.
     pub log: LogOptions,
     /// How long a command, a read or a membership change waits for a leader. The default is 10 seconds.
     pub timeout: Duration,
-    /// A new replica that lists only itself waits for about a second, and creates no cluster if another cluster expects
-    /// a member at its address. With this option, it creates its cluster at once.
+    /// Creates a single-member cluster immediately. By default, a new replica that lists only itself first waits about a
+    /// second, and does not create a cluster if an existing one expects a member at its address.
     pub create_at_once: bool,
     /// Holds the cluster at or below this [application version](super::Application::VERSION). While the cluster stays
     /// at the old version, any replica can roll back to the old binary.
     pub hold_version: Option<u32>,
-    /// The shortest time between two [comparisons of the states](super::Replica::difference). The default is 2 seconds.
-    /// `None` turns them off. Use the same value on all replicas, because the leader's value counts, and a difference
-    /// ends only when all members take part.
+    /// The minimum interval between [state comparisons](super::Replica::difference), or `None` to disable them. The
+    /// default is 2 seconds. Use the same value on all replicas: the leader's setting determines the interval, and a
+    /// reported divergence clears only after a comparison that includes every member.
     pub compare_interval: Option<Duration>,
-    /// Whether the replica looks for types that have changed without a new version. The check passes sample values and
-    /// errors to the `Deserialize` of the command and the state, and catches a panic there. The default is `true`, except
-    /// with `panic = "abort"`: turn it on there only if no `Deserialize` can panic.
+    /// Whether to detect types that changed without a version bump. The check feeds sample values and errors to the
+    /// command's and state's `Deserialize` implementations, catching any panics. Enabled by default unless built with
+    /// `panic = "abort"`, in which case enable it only if those implementations cannot panic.
     pub check_types: bool,
     pub(super) connector: Option<OwnConnector>,
 }
@@ -119,7 +117,7 @@ pub struct ExtraOptions {
 #[derive(Clone)]
 pub(super) struct OwnConnector(Arc<dyn Connector>);
 
-// `ExtraOptions` has these traits in earlier releases, and only passes the connector on.
+// Keeps `ExtraOptions` unwind-safe, as in earlier releases. It only stores the connector and never calls it.
 impl UnwindSafe for OwnConnector {}
 impl RefUnwindSafe for OwnConnector {}
 
@@ -147,8 +145,8 @@ impl Default for ExtraOptions {
 }
 
 impl ExtraOptions {
-    /// Opens the connections to other replicas with `connector` instead of TCP, also in a recovery. It gets their
-    /// [`Options::address`]. Its streams must arrive at the listener of [`start_on`](super::Replica::start_on).
+    /// Dials peers through `connector` instead of TCP, including during recovery. Given a peer's [`Options::address`], it
+    /// must connect to the listener that the peer passed to [`start_on`](super::Replica::start_on).
     #[must_use]
     pub fn with_connector(mut self, connector: impl Connector) -> Self {
         self.connector = Some(OwnConnector(Arc::new(connector)));

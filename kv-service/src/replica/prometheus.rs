@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::{Metrics, Replica};
 
-/// A node whose `apply` hangs has no status, and the page must still show its problem.
+/// Limits the wait for the node's status, so that metrics are still served when `apply` hangs.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Default)]

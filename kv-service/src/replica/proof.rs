@@ -5,8 +5,8 @@
 //! *replay alarm*.
 //!
 //! Invariant (an alarm ends on evidence): the alarm clears only when a restart reproduces the digest, or when the state
-//! matches a majority that has no alarm. Nothing weaker will do, because a later snapshot skips the entry while keeping
-//! the wrong state, and replicas with the same bug agree with each other.
+//! matches that of a majority of members without alarms. Weaker conditions are unsafe: restarting from a later snapshot
+//! bypasses the check but keeps the wrong state, and replicas with the same bug agree with each other.
 
 use std::sync::Mutex;
 
@@ -39,7 +39,7 @@ pub(super) struct ReplayCheck {
     is_checked: watch::Sender<bool>,
 }
 
-/// Gets the digester at the stored entry, or is closed if the state skips that entry.
+/// Receives a digester when replay reaches the stored digest's index. Closed if replay skips that index.
 pub(super) type Replay = oneshot::Receiver<Digester>;
 
 impl ReplayCheck {
@@ -49,7 +49,7 @@ impl ReplayCheck {
         Self { node, file, agreed: Mutex::new(agreed), is_checked: watch::Sender::new(false) }
     }
 
-    /// Removes a stored digest that a switch between `String` and `Bytes` has made meaningless. A raised alarm stays.
+    /// Discards the stored digest if swapping `String` and `Bytes` invalidates it, unless it records an alarm.
     pub(super) fn discard_if_text_sensitive(files: &SideFiles) {
         let agreed = files.load::<Agreed>(SmallFile::Digest);
         if agreed.is_some_and(|agreed| agreed.fingerprint.is_text_sensitive() && !agreed.replay_differs) {
@@ -60,7 +60,7 @@ impl ReplayCheck {
         }
     }
 
-    /// Lets the node copy its state at the stored entry. `version` is that of the cluster.
+    /// Registers a hook that captures the state at the stored digest's index. `version` is the cluster's version.
     pub(super) fn prepare<M: StateMachine>(&self, version: u32, parts: &mut ExtraParts<M>) -> Replay {
         let (sender, replay) = oneshot::channel();
         let question = lock(&self.agreed).map(|agreed| agreed.question);
@@ -77,7 +77,7 @@ impl ReplayCheck {
         replay
     }
 
-    /// `replayed` is `None` if the replica could not compute the digest.
+    /// Compares `replayed` with the stored digest and updates the alarm. `None` means no digest could be computed.
     pub(super) async fn check(&self, replayed: Option<Fingerprint>) {
         let stored = *lock(&self.agreed);
         if let Some((stored, replayed)) = stored.zip(replayed) {
@@ -104,12 +104,12 @@ impl ReplayCheck {
         is_checked && self.problem().is_none()
     }
 
-    /// The entry of the stored digest.
+    /// The log index at which the stored digest was computed.
     pub(super) fn covers(&self) -> LogIndex {
         lock(&self.agreed).map_or(LogIndex::ZERO, |agreed| agreed.question.at)
     }
 
-    /// `is_trusted` means that a majority without an alarm has this digest.
+    /// Stores an agreed digest. Clears an alarm only if `is_trusted`, meaning that an alarm-free majority agreed on it.
     pub(super) async fn record(&self, question: DigestRequest, fingerprint: Fingerprint, is_trusted: bool) {
         self.checked().await;
         if (is_trusted || self.has_passed()) && question.at >= self.covers() {

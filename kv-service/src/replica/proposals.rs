@@ -1,7 +1,7 @@
 //! Submits commands and reads from any replica, and retries them across leader changes.
 //!
-//! A follower forwards a command, and the leader answers with the id of the committed entry. If the answer is lost,
-//! the tag of the command shows whether a retry is safe, see `tags`.
+//! A follower forwards a command, and the leader responds with the committed entry's id. If the response is lost, the
+//! command's deduplication tag (see `tags`) determines whether a retry is safe.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -37,11 +37,11 @@ pub(super) struct Proposer<M: StateMachine> {
     pub(super) timeout: Duration,
 }
 
-/// An attempt that may have been appended.
+/// A proposal attempt that may or may not have reached the log.
 #[derive(Clone, Copy)]
 struct InDoubtAttempt {
     term: Term,
-    /// The entry of the attempt is after this index.
+    /// If the attempt was appended, its index is greater than this.
     after: LogIndex,
     since: Instant,
     /// The earliest time for another attempt in the same term.
@@ -54,8 +54,8 @@ impl InDoubtAttempt {
         Self { term, after, since: now, resend_at: now }
     }
 
-    /// Records an unknown outcome. The first retry is immediate, because the command may be lost. The pause then doubles:
-    /// a leader that has the command reports an unknown outcome for each copy, and copies slow down its replication.
+    /// Schedules a resend after an unknown outcome. The first is immediate, in case the command was lost. The delay then
+    /// doubles, because a leader that already has the command returns `Unknown` for duplicates, which only slow it down.
     fn back_off(&mut self) {
         self.resend_at = Instant::now() + self.since.elapsed();
     }
@@ -79,7 +79,7 @@ impl<M: StateMachine> Proposer<M> {
         Instant::now() + self.timeout.min(MAX_TIMEOUT)
     }
 
-    /// Proposes a command of an application, and retries it even after a lost answer.
+    /// Tags and proposes an application command, so that it can be retried even after a lost response.
     pub(super) async fn execute(
         &self,
         mut command: Vec<u8>,
@@ -87,7 +87,7 @@ impl<M: StateMachine> Proposer<M> {
         deadline: Instant,
     ) -> Result<Applied<M::Reply>, ProposeError> {
         let (tag, free) = (self.tags.next(), self.max_entry_bytes.saturating_sub(command.len()));
-        // The longest commands of version 1 have no space for the trailer, or even for the tag.
+        // For version 1 commands near the size limit, omit the trailer, and the tag too if it does not fit.
         match free {
             ..TAG_BYTES if version == 1 => return self.propose(command.into(), None, deadline).await,
             ..TRAILER_BYTES if version == 1 => command.extend(tag.bytes()),
@@ -96,7 +96,7 @@ impl<M: StateMachine> Proposer<M> {
         self.propose(command.into(), Some(&tag), deadline).await
     }
 
-    /// Proposes a command. Without a tag, an attempt with an unknown outcome is the last one.
+    /// Proposes a command. An untagged command is not retried after an unknown outcome.
     pub(super) async fn propose(
         &self,
         command: Bytes,
@@ -183,7 +183,7 @@ impl<M: StateMachine> Proposer<M> {
         let forwarded = tokio::select! {
             biased;
             forwarded = self.forwarder.forward(request, Repeat::Never, deadline) => forwarded,
-            // Later leaders refuse the attempt, and the log shows its outcome.
+            // Stop waiting when the term changes: new leaders reject this attempt, and the log reveals its outcome.
             _ = observed.wait_for(|seen| seen.term != term), if tag.is_some() => Forwarded::Unknown,
         };
         match forwarded {
@@ -196,7 +196,7 @@ impl<M: StateMachine> Proposer<M> {
         }
     }
 
-    /// Returns the last applied index, if the entry there has a term after `term`.
+    /// Returns the last applied index, provided that entry's term is later than `term`.
     async fn applied_after(&self, term: Term, deadline: Instant) -> Option<LogIndex> {
         let read = try_read(&self.node, Consistency::Linearizable, |_, applied| applied);
         let applied = timeout_at(deadline, read).await.ok()?.ok()?;
@@ -205,11 +205,11 @@ impl<M: StateMachine> Proposer<M> {
 
     async fn reply(&self, id: EntryId, deadline: Instant) -> Result<Applied<M::Reply>, ProposeError> {
         drop(timeout_at(deadline, self.node.wait_applied(id.index)).await);
-        // The reply is missing if the node lags, or has skipped the entry with a snapshot.
+        // There is no reply if the node has not applied the entry yet, or skipped it by installing a snapshot.
         self.replies.take(id).ok_or(ProposeError::Unknown)
     }
 
-    /// Calls `look` with the state and its last entry. Retries until the timeout.
+    /// Calls `look` with the state and the last applied entry id. Retries until the timeout.
     pub(super) async fn read<R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
         &self,
         consistency: Consistency,
@@ -242,7 +242,7 @@ impl<M: StateMachine> Proposer<M> {
     }
 }
 
-/// Reads once. A failed read returns `look` for the next attempt. A panic in `look` continues in the caller.
+/// Attempts one read, handing `look` back on failure for a retry. A panic in `look` propagates to the caller.
 async fn try_read<M: StateMachine, R: Send + 'static, F: FnOnce(&M, EntryId) -> R + Send + 'static>(
     node: &NodeHandle<M>,
     consistency: Consistency,

@@ -19,22 +19,22 @@ use crate::node::calls::{Answer, Message, Verdict};
 pub(super) enum Request {
     /// The tail is the command.
     Propose(Option<Attempt>),
-    /// The final response's head is empty, or the reason for a rejection.
+    /// The response head is empty on success, and otherwise holds the rejection reason.
     ChangeMembers(Change),
     /// The response head is a [`SupportedVersions`]. Also served before the replica is a member.
     Version,
     /// The response head is empty, or a `comparison::Answer`.
     Digest(DigestRequest),
-    /// The result of a comparison of the digests.
+    /// Announces the result of a comparison round.
     Compared(Option<Difference>),
     /// Announces the digest that a majority returned. Earlier releases respond to this and all later variants with
     /// `Retry`.
     Agreed(DigestRequest, Fingerprint),
-    /// Both tails are `schemas::ByVersion`. Also served before the replica is a member.
+    /// The request and response tails each hold a `schemas::ByVersion`. Also served before the replica is a member.
     Shapes(NodeId),
     /// The response head is empty, or the leader's diagnosis of why the cluster is stuck.
     Stuck,
-    /// Like `ChangeMembers`, but the new member gets no vote.
+    /// Like `ChangeMembers`, but adds the new member as a learner.
     ChangeLearner(Change),
 }
 
@@ -43,7 +43,7 @@ impl Request {
         Message { head: postcard::to_stdvec(self).expect("serializing to memory cannot fail").into(), tail }
     }
 
-    /// Returns the answer of a member, if it arrives within `limit`. Distant members get longer.
+    /// Sends the request and waits up to `limit` for the response. The timeout is extended on high-latency links.
     pub(super) async fn send(
         self,
         tail: Bytes,
@@ -56,7 +56,7 @@ impl Request {
         forwarder.calls.call(to, cluster, self.encode(tail), sleep(limit)).await.ok()
     }
 
-    /// Returns the head of the member's final answer.
+    /// Sends the request without a tail, and returns the response head if the verdict is `Done`.
     pub(super) async fn ask(self, forwarder: Forwarder, to: NodeId, limit: Duration) -> Option<Bytes> {
         let answer = self.send(Bytes::new(), forwarder, to, limit).await?;
         matches!(answer.verdict, Verdict::Done { .. }).then_some(answer.message.head)
@@ -87,20 +87,20 @@ pub(super) struct SupportedVersions {
     pub(super) allowed: u32,
 }
 
-/// Replicas that have applied the same entries have different states. See
+/// Reports divergence: replicas applied the same entries but reached different states. See
 /// [`Replica::difference`](super::Replica::difference).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Difference {
     // The order of the fields is part of the protocol.
-    /// The entry after which the replicas have compared their states. The cause can be any earlier one.
+    /// The log index at which the states were compared. They may have diverged at any earlier entry.
     pub index: LogIndex,
-    /// The names of the members that have answered. Those in one group have the same state. The largest group is first.
+    /// The names of the members that responded, grouped by state, largest group first.
     pub groups: Vec<Vec<String>>,
 }
 
 impl Difference {
-    /// Names the replicas of each state. The text continues "one at".
+    /// Formats the groups as "a, b; another at c", to follow the words "one at" in a message.
     pub(super) fn places(&self) -> String {
         let groups: Vec<_> = self.groups.iter().map(|names| names.join(", ")).collect();
         groups.join("; another at ")

@@ -31,7 +31,7 @@ impl RecordFile {
         self.files.load(self.name)
     }
 
-    /// Calls `newest` after all earlier writes, so an older value never replaces a newer one.
+    /// Writes the value from `newest`, which is called under the lock so that a stale value never overwrites a newer one.
     pub(super) async fn store<T: Serialize + Send + 'static>(&self, newest: impl FnOnce() -> T) {
         let is_open = Arc::clone(&self.is_open).lock_owned().await;
         if !*is_open {

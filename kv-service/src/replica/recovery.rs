@@ -28,10 +28,10 @@ const SPLIT_BRAIN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecoverError {
-    /// The directory cannot be used, for example because its replica runs.
+    /// The directory cannot be used, for example because its replica is still running.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// Nothing has changed. The text names the cause, and what to do.
+    /// The recovery was rejected and had no effect. The message gives the cause and the fix.
     #[error("recovery: nothing has changed: {0}")]
     Refused(String),
     /// The log could not be written. The recovery can be repeated.
@@ -41,8 +41,8 @@ pub enum RecoverError {
 
 /// A stopped replica that can continue as the only member of a new cluster. It keeps the directory locked.
 ///
-/// Commands that only the lost members have stored are lost, even acknowledged ones. If a majority can still be
-/// started, do that instead. If several replicas survive, recover the one with the latest [`Report::last`].
+/// Recovery loses any commands that this replica never received, even acknowledged ones, so restart a majority instead if
+/// you can. If several replicas survive, recover the one with the latest [`Report::last`].
 pub struct Survivor {
     opened: Opened,
     errors: Receiver<StoreError>,
@@ -67,7 +67,7 @@ impl Survivor {
         let mut recovery =
             recover_alone(opened.node_id, &opened.recovered, opened.newest_snapshot(), mint_cluster_id()?)
                 .map_err(|reason| RecoverError::Refused(format!("{dir}: {reason}")))?;
-        // The note has the version of the application.
+        // Preserve the member's note, which stores the application version.
         if let Some(members) =
             opened.configuration().filter(|members| !members.note(opened.node_id).is_empty())
         {
@@ -100,13 +100,14 @@ impl Survivor {
         Ok(Self { opened, errors, recovery, directory })
     }
 
-    /// Returns the last entry of the replica, and the members that the recovery drops.
+    /// Reports the replica's last log entry and the members that recovery will remove.
     #[must_use]
     pub const fn report(&self) -> &Report {
         &self.recovery.report
     }
 
-    /// Durably makes the replica the only member of a new cluster. Start it as before, and add the others with empty directories.
+    /// Durably makes the replica the only member of a new cluster. Afterwards, start it as usual, then start the other
+    /// replicas with empty directories and add them.
     ///
     /// # Errors
     /// [`RecoverError`] if the disk fails.
@@ -171,7 +172,7 @@ pub(super) async fn running(
     Ok(found)
 }
 
-/// Looks for a listed replica that was recovered from the same cluster as this one, and serves as another cluster.
+/// Periodically checks for split brain: another listed replica recovered separately from the same original cluster.
 pub(super) async fn watch_for_split_brain(connector: Arc<dyn Connector>, local: Local, health: Arc<Health>) {
     let own = Introduction::of(&local);
     let is_ancestor = |statement: &Statement| {

@@ -1,8 +1,8 @@
 //! Buffers state machine replies until the callers that proposed the commands collect them. A follower takes each reply
 //! from its own state machine, so replies are never serialized.
 //!
-//! Invariant (reply is kept): a replica can apply an entry before it learns that the entry is its own. So it keeps
-//! the replies to all entries that it applies while a command waits.
+//! Invariant (reply is kept): while any local command is pending, the reply to every applied entry is buffered. This is
+//! necessary because a replica may apply an entry before learning that it holds a local caller's command.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
@@ -15,15 +15,15 @@ use super::lock;
 pub(super) struct Replies<R>(Mutex<State<R>>);
 
 struct State<R> {
-    /// The number of replies that were ever kept.
+    /// The total number of replies buffered so far.
     count: u64,
-    /// The newest replies, in the order of their entries. A reply that was taken is `None`.
+    /// Buffered replies in log order. `None` marks a reply that was already collected.
     kept: VecDeque<(EntryId, Option<R>)>,
-    /// The number of waiting commands, by the value of `count` at which they began.
+    /// The number of pending commands, keyed by the value of `count` when they started.
     waiting: BTreeMap<u64, usize>,
 }
 
-/// Keeps the replies from its creation until it is dropped.
+/// A guard that retains every reply produced during its lifetime.
 pub(super) struct Hold<'a, R> {
     replies: &'a Replies<R>,
     from: u64,
@@ -34,7 +34,7 @@ impl<R> Replies<R> {
         Self(Mutex::new(State { count: 0, kept: VecDeque::new(), waiting: BTreeMap::new() }))
     }
 
-    /// Keeps a reply if a command waits.
+    /// Buffers a reply if any command is pending.
     pub(super) fn offer(&self, Applied { id, reply }: Applied<R>) {
         let mut state = lock(&self.0);
         if !state.waiting.is_empty() {

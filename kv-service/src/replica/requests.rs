@@ -126,7 +126,7 @@ impl<M: StateMachine> Handler for Requests<M> {
     }
 }
 
-/// Sends a value as the head of a final answer.
+/// Sends a `Done` response with `value` as its head.
 fn answer(responder: Responder, value: Option<impl Serialize>) {
     let head = value.map(|value| postcard::to_stdvec(&value).expect("serializing to memory cannot fail"));
     responder.send(

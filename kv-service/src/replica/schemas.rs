@@ -1,9 +1,9 @@
 //! Detects incompatible changes to the application's command and state types. It compares their *shapes* (serialized
 //! layouts, see `shape`) with those recorded in the data directory and those of the other members.
 //!
-//! The directory records the shapes that its data was written with, and each member's last known shapes, so commands
-//! are checked even against members that are down. The check never affects how the log is applied, so it needs no
-//! cluster version.
+//! The directory records the shapes that its data was written with. It also records each member's last known shapes, so
+//! that commands can be checked against members that are down. The check never affects how the log is applied, so it is
+//! not gated on a cluster version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +28,7 @@ use super::{lock, versions};
 use crate::node::calls::forward::Forwarder;
 use crate::node::data_dir::{SideFiles, SmallFile};
 
-/// The first command after a start waits at most this long for the shapes of a nearby member.
+/// Base timeout for exchanging shapes with a member. The first command after startup waits for this exchange.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The delay before asking an unresponsive member again.
@@ -46,7 +46,7 @@ impl Reflection {
         if check_types {
             return Some(reflection);
         }
-        tracing::info!("changed types are not detected, because `ExtraOptions::check_types` is off");
+        tracing::info!("type changes will not be detected, because `ExtraOptions::check_types` is off");
         // The replica still sends an empty set, so that the members forget the shapes of its previous binary.
         Some(Self(|_| None))
     }
@@ -82,11 +82,11 @@ struct State {
     /// This binary's shapes by version, traced on demand.
     traced: BTreeMap<u32, Option<Arc<Shapes>>>,
     others: Vec<DifferingMember>,
-    /// The version of the cluster.
+    /// The cluster's application version.
     current: u32,
-    /// Whether the members that can read this binary's data fall short of a majority.
+    /// Whether the members with types compatible with this binary's are too few for a quorum.
     is_outvoted: bool,
-    /// The members already logged as not supporting a command.
+    /// Members for which the unsupported-command warning has already been logged.
     reported: BTreeSet<NodeId>,
 }
 
@@ -126,8 +126,8 @@ impl Schemas {
         versions.into_iter().filter_map(shapes).collect()
     }
 
-    /// Fails if the binary would misread the data in the directory. The configurations are those of the newest snapshot
-    /// and of the end of the log.
+    /// Fails if the binary would misread the data in the directory. `snapshot` is the configuration in the latest
+    /// snapshot, and `members` is the configuration at the end of the log.
     pub(super) async fn check_directory(
         &self,
         snapshot: Option<&Configuration>,
@@ -135,8 +135,8 @@ impl Schemas {
     ) -> Result<(), String> {
         for field in self.of_versions([self.newest]).values().flat_map(Shapes::unknown_fields) {
             tracing::warn!(
-                "the type check cannot inspect `{field}`, so it misses a new variant or another change in or after that \
-                 field: raise `VERSION` with each change"
+                "the type check cannot inspect `{field}`, so it cannot detect new variants or other changes in or after \
+                 that field: raise `VERSION` with each change"
             );
         }
         let mut has_data_of_newest = false;
@@ -151,14 +151,14 @@ impl Schemas {
             }
             has_data_of_newest = last >= self.newest;
         }
-        // Otherwise the binary must first show that it can apply the log.
+        // If data of this version exists, `run` records the shapes later, once the log has applied successfully.
         if !has_data_of_newest {
             self.record_own().await;
         }
         Ok(())
     }
 
-    /// Whether the state has swapped a `String` and a byte string since the last start.
+    /// Whether a state field changed between `String` and a byte string since the previous run.
     pub(super) fn has_retyped_text(&self) -> bool {
         let written = lock(&self.state).recorded.own.get(&self.newest).cloned();
         let own = self.of_versions([self.newest]).remove(&self.newest);
@@ -184,7 +184,7 @@ impl Schemas {
         if *written == *own {
             return Ok(());
         }
-        // A member that never sent its shapes probably runs the binary that last ran in this directory.
+        // Assume that members whose shapes are unknown still run this replica's previous binary.
         for member in members.members() {
             state
                 .recorded
@@ -205,13 +205,13 @@ impl Schemas {
         }
     }
 
-    /// The *offer*: the shapes to send to peers under this configuration.
+    /// Encodes the shapes to send to peers (the *offer*), for the cluster's version and this binary's.
     pub(super) fn offer(&self, members: Option<&Configuration>) -> Bytes {
         let current = members.and_then(versions::of).unwrap_or(self.newest);
         encode(&self.of_versions([current, self.newest]))
     }
 
-    /// Answers the offer of another replica. `from` is its id if it is a member.
+    /// Responds to a peer's offer with the local shapes. `from` is the peer's id, if it is a member.
     pub(super) async fn answer(&self, from: Option<NodeId>, offer: &[u8], forwarder: &Forwarder) -> Bytes {
         let theirs: ByVersion = postcard::from_bytes(offer).unwrap_or_default();
         let answer = encode(&self.of_versions(theirs.keys().copied()));
@@ -230,9 +230,9 @@ impl Schemas {
         let misread = changes
             .misread()
             .map(|misread| format!("would misread the data of version {version}: {misread}"));
-        // The log can contain a variant once all members have it.
+        // Allow missing variants only if an existing member has the same shapes. Otherwise the log may use them.
         let removed = changes.removed().filter(|_| state.others.iter().all(|other| other.shapes != theirs));
-        let removed = removed.map(|removed| format!("is older than those of all members: {removed}"));
+        let removed = removed.map(|removed| format!("is older than the binary on every member: {removed}"));
         misread.or(removed).map(|reason| format!("the binary {reason}"))
     }
 
@@ -244,7 +244,7 @@ impl Schemas {
         }
     }
 
-    /// Derives `others` from the recorded shapes of the present members.
+    /// Recomputes `others` from the current members' recorded shapes.
     fn judge(&self, forwarder: &Forwarder) {
         let state = &mut *lock(&self.state);
         let Some(members) = forwarder.observed.borrow().configuration.clone() else { return };
@@ -275,7 +275,7 @@ impl Schemas {
         self.is_uniform.store(state.others.is_empty(), Ordering::Relaxed);
     }
 
-    /// Returns the id if the member has answered. An earlier release answers without shapes, and its record stays.
+    /// Swaps shapes with a member and returns its id if it responds. Earlier releases send none, so their record is kept.
     async fn exchange(self: Arc<Self>, forwarder: Forwarder, id: NodeId) -> Option<NodeId> {
         let members = forwarder.observed.borrow().configuration.clone();
         let offer = self.offer(members.as_deref());
@@ -286,7 +286,7 @@ impl Schemas {
         Some(id)
     }
 
-    /// Exchanges the shapes with each member once for each version of the cluster, until the node stops.
+    /// Exchanges shapes with every member, and again whenever the cluster's version changes, until the node stops.
     pub(super) async fn run<M: StateMachine>(self: Arc<Self>, node: NodeHandle<M>, forwarder: Forwarder) {
         if self.reflection.is_some() {
             let record = async {
@@ -294,8 +294,8 @@ impl Schemas {
                 while node.read_index().await.is_err() {
                     timeout(RETRY_DELAY, observed.changed()).await.unwrap_or(Ok(())).ok()?;
                 }
-                // Without recorded shapes, nothing was checked at startup, so only the other members can reveal a
-                // mismatch.
+                // Check against the other members before recording: the startup check finds nothing if the directory had
+                // no recorded shapes.
                 self.exchanged().await;
                 if self.problem().is_none() {
                     self.record_own().await;
@@ -353,7 +353,7 @@ impl Schemas {
         if self.is_uniform.load(Ordering::Relaxed) {
             return Ok(());
         }
-        // The member may just have been upgraded.
+        // Refresh a member's shapes once before rejecting the command, in case it was just upgraded.
         let mut asked = BTreeSet::new();
         while let Some((id, refusal)) = self.refusal(command, version) {
             if !asked.insert(id) {
@@ -370,7 +370,7 @@ impl Schemas {
         let own = self.own(state, version)?;
         state.others.iter().filter(|other| other.version == version).find_map(|other| match other.misread {
             Some(_) => state.is_outvoted.then_some((other.id, ProposeError::Misread)),
-            // The local shape can be inexact if `Deserialize` is hand-written.
+            // Ignore a mismatch that the local shape shares: a hand-written `Deserialize` can make shapes inexact.
             None => (other.shapes.command.lacks(command) && !own.command.lacks(command))
                 .then_some((other.id, ProposeError::TooNew { version })),
         })
@@ -391,7 +391,7 @@ impl Schemas {
         conflict(&state, state.current)
     }
 
-    /// Types of a later version than the cluster has can differ without harm, until that version is due.
+    /// Describes any type conflict at `version`. A conflict is harmless until the cluster moves to that version.
     pub(super) fn conflict(&self, version: u32) -> Option<String> {
         conflict(&lock(&self.state), version)
     }

@@ -1,8 +1,9 @@
 //! A type's *shape* is the schema of its postcard encoding: its fields, their kinds and their order. Shapes are
 //! inferred from `Deserialize`, and compared to detect incompatible type changes.
 //!
-//! Postcard writes the fields of structs and tuples one after the other, and nothing for units and newtypes. So a shape
-//! has flat records, and two types with the same encoding have the same shape, except for the names.
+//! Postcard concatenates the fields of structs and tuples, and adds no bytes for units or newtypes. A shape therefore
+//! flattens nested structs and tuples into one field list, called a *record*. Types that encode identically have the same
+//! shape, apart from names.
 //!
 //! Replicas store and exchange shapes, so the order of all fields and variants here is fixed.
 
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 pub(super) use compare::Changes;
 
-/// The first record is the type itself. Records refer to each other by position, so a type can be recursive.
+/// A table of records. Record 0 is the root type. Records refer to each other by index, which allows recursive types.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Shape {
     records: Vec<Vec<Field>>,
@@ -29,7 +30,7 @@ pub(super) struct Shape {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Field {
-    /// The names of the struct fields and the positions in the tuples that lead to the value, joined by dots.
+    /// The dot-separated field names and tuple indexes leading to this value, such as `range.0`.
     path: String,
     kind: Kind,
 }
@@ -45,11 +46,11 @@ enum Kind {
         bits: u8,
     },
     Text,
-    /// A length, and that many values of a record.
+    /// A length-prefixed collection. Holds the index of the element type's record.
     Sequence(usize),
     /// An enum, an `Option` or a `bool`.
     Choice(Vec<Variant>),
-    /// The type's `Deserialize` has not revealed the value.
+    /// Probing the type's `Deserialize` could not determine the layout.
     Unknown,
 }
 
@@ -69,12 +70,12 @@ impl Shape {
         trace::shape_of(probe::look::<T>)
     }
 
-    /// A shape from a file or a peer can refer to a record that it lacks.
+    /// Returns an empty record for an out-of-range index, which a shape from a file or peer may contain.
     fn record(&self, position: usize) -> &[Field] {
         self.records.get(position).map_or(&[], Vec::as_slice)
     }
 
-    /// Names the first unknown field of each record, by its shortest path from `root`.
+    /// Returns the shortest path from `root` to the first `Unknown` field in each record.
     fn unknown_fields(&self, root: &str) -> Vec<String> {
         let mut unknown = Vec::new();
         let mut visited = BTreeSet::new();

@@ -1,9 +1,9 @@
-//! Runs an [`Application`] in simulated clusters, through crashes, partitions, disk faults and member changes.
+//! Runs an [`Application`] in simulated clusters under crashes, partitions, disk faults and membership changes.
 //!
-//! The simulation needs no runtime, socket or file, and a seed determines each run. It reports an application that is
-//! not deterministic, whose snapshots lose state, that panics, or that breaks an invariant of yours.
-//! [`Simulation::upgrade_from`] also tests the rolling upgrade from an earlier release of the application. Its reports
-//! call the two implementations the old and the new *program*.
+//! The simulation needs no runtime, sockets or files, and each run is reproducible from its seed. It detects
+//! nondeterminism, snapshots that lose state, panics, and violations of your invariants. [`Simulation::upgrade_from`]
+//! also tests a rolling upgrade from an earlier release of the application. The two releases are called the old and the
+//! new *program*.
 //!
 //! ```
 //! use kv_service::replica::Application;
@@ -59,14 +59,14 @@ use node::Nodes;
 pub use upgrade::Upgrade;
 use witness::{OldProgram, Witness};
 
-/// The number of runs whose commands are applied again at the end. Each one keeps all its states in memory.
+/// How many runs are replayed at the end to check determinism. Limited because each keeps all its states in memory.
 const REPEATED_RUNS: usize = 20;
 
-/// The time after which a run is repeated, so that a clock with whole seconds shows another value.
+/// Minimum delay before a replay, long enough to expose a dependency on a clock with one-second resolution.
 const CLOCK_STEP: Duration = Duration::from_millis(1100);
 
-/// A test of an application. The simulation copies and compares the state after each command, so generate
-/// commands that keep the state small: a few keys also make the commands conflict more often.
+/// A simulation test for an application. The state is cloned and compared after every command, so generate commands that
+/// keep it small. Using only a few keys also makes commands conflict more often.
 #[must_use = "call `run`"]
 pub struct Simulation<A: Application> {
     subject: Subject<A>,
@@ -81,9 +81,9 @@ pub struct Transition<'a, A: Application> {
     pub before: &'a A,
     /// The command.
     pub command: &'a A::Command,
-    /// The version by whose rules the command is applied. Only in an [`Upgrade`] can it be below `A::VERSION`.
+    /// The version that the command was applied with. Equals `A::VERSION` except during an [`Upgrade`].
     pub version: u32,
-    /// Its reply.
+    /// The command's reply.
     pub reply: &'a A::Reply,
     /// The state after the command.
     pub after: &'a A,
@@ -93,13 +93,13 @@ pub struct Transition<'a, A: Application> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Report {
-    /// The commands that the clusters have applied.
+    /// Commands applied.
     pub commands: u64,
-    /// The terms that had a leader.
+    /// Terms in which a leader was elected.
     pub elections: u64,
-    /// The crashes of nodes.
+    /// Node crashes.
     pub crashes: u64,
-    /// How often a node has loaded a snapshot.
+    /// Snapshots loaded.
     pub restores: u64,
     /// The [`Upgrade`] runs in which all nodes were upgraded and the version was raised.
     pub upgrades: u64,
@@ -117,23 +117,23 @@ pub struct Report {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cause {
-    /// The same commands have led to different replies or states.
+    /// The same commands produced different replies or states.
     Nondeterminism,
     /// A state differs after it is encoded and decoded, or cannot be encoded or decoded.
     Snapshot,
-    /// A command cannot be encoded or decoded, or decodes as another one.
+    /// A command cannot be encoded or decoded, or decodes as a different command.
     Encoding,
-    /// An invariant does not hold: one of yours, or that each state and reply equals itself.
+    /// One of your invariants failed, or a state or reply is not equal to itself (for example, it contains a NaN).
     Invariant,
-    /// Some code has panicked, and the description says which. A panic in `apply` would stop every replica.
+    /// A panic occurred; the description says where. A panic in `apply` would stop every replica.
     Panic,
-    /// The Raft library has broken one of its own rules.
+    /// The Raft library violated one of its own invariants.
     Library,
-    /// In an upgrade, the programs get different states or replies from a command of the old version.
+    /// In an upgrade, an old-version command produces different states or replies in the two programs.
     ChangedRule,
-    /// In an upgrade, a command that the old program lacks is proposed before the version is raised.
+    /// In an upgrade, a command unknown to the old program is proposed before the version is raised.
     NewCommand,
-    /// In an upgrade, a program cannot read a command of the other one, or reads it with another meaning.
+    /// In an upgrade, one program cannot decode the other's command, or misinterprets it.
     ChangedCommand,
     /// In an upgrade, one program cannot load the other's snapshot, or loads a different state from it.
     ChangedState,
@@ -151,16 +151,15 @@ pub struct Failure {
     pub seed: u64,
     /// The kind of the failure.
     pub cause: Cause,
-    /// What has happened, and what to do.
+    /// What went wrong and how to fix it.
     pub description: String,
     /// The HTML page that shows the last steps of the run. `None` if the page could not be written.
     pub chart: Option<PathBuf>,
 }
 
 impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq> Simulation<A> {
-    /// Creates a simulation with the seeds 0 to 19. `initial` creates the state of a starting node, and `command`
-    /// generates each command of the clients, from random numbers and the newest state. Other commands can be
-    /// applied before that command.
+    /// Creates a simulation with seeds 0 to 19. `initial` creates a node's initial state. `command` generates a client
+    /// command from a random number generator and the latest state, which may change before the command is applied.
     pub fn new(
         initial: impl Fn() -> A + Send + Sync + 'static,
         command: impl Fn(&mut Dice, &A) -> A::Command + Send + Sync + 'static,
@@ -197,7 +196,7 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
         self
     }
 
-    /// Runs each seed. Takes at least a second, because it repeats the first runs at a later time.
+    /// Runs every seed. Takes at least a second, because some runs are replayed later to detect use of the clock.
     ///
     /// # Errors
     /// The first run that fails.
@@ -244,7 +243,7 @@ impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialE
     }
 }
 
-/// Some plans take no snapshots, and would not test the application's snapshots.
+/// Generates the plan for a seed, capping the snapshot interval so that every run exercises snapshots.
 fn plan(seed: u64) -> Plan {
     const MAX_BYTES_PER_SNAPSHOT: usize = 6000;
     let mut plan = Plan::draw(seed);
@@ -253,7 +252,7 @@ fn plan(seed: u64) -> Plan {
     plan
 }
 
-/// Draws the run. The steps do not depend on the application, so the drawing does not run it.
+/// Builds the failure report and its chart. The chart replays the run without the application, which cannot affect it.
 fn failure(
     seed: u64,
     finding: Finding,

@@ -29,7 +29,7 @@ use crate::node::remedies::RemedyTexts;
 use crate::node::wiring::{Connected, Wired};
 use crate::node::{Host, Os, StartError, calls, disk_space, promise};
 
-/// Prepares a state machine for its node. It runs on a blocking thread, once the data directory is locked.
+/// A hook that initializes the state machine. Runs on a blocking thread, after the data directory is locked.
 type Attach<M> = fn(&mut M, &mut ExtraParts<M>) -> Result<(), StartError>;
 
 pub(super) async fn start<M: StateMachine>(
@@ -43,8 +43,8 @@ pub(super) async fn start<M: StateMachine>(
     let program = SupportedVersions { newest, allowed: newest.min(extra.hold_version.unwrap_or(newest)) };
     let reflection = Reflection::of(&state_machine, extra.check_types);
     let prepared = prepare(options, &extra, listener, program, reflection).await;
-    // Loading a snapshot blocks, and so can closing a database after an error.
-    // If the caller gives up meanwhile, the thread drops the replica, which stops it.
+    // Use a blocking thread, because loading a snapshot or closing a database after an error can block. If this future is
+    // cancelled, that thread drops the replica, which stops it.
     let launched = spawn_blocking(move || launch(prepared?, &extra, program, state_machine, attach)).await;
     let replica = match launched.map_err(JoinError::try_into_panic) {
         Ok(replica) => replica?,
@@ -127,8 +127,8 @@ impl<M: StateMachine> Replica<M> {
         self.tasks.spawn(health.run(node.clone(), forwarder.clone(), Arc::clone(&self.versions)));
     }
 
-    /// Joins a cluster, and raises its version. Stops the replica if that cluster is recovered without it, or has become
-    /// too new for it.
+    /// Spawns the task that joins the cluster and drives version upgrades. The task stops the replica if the cluster is
+    /// recovered without it, or moves to a version that this binary does not support.
     fn start_following(&mut self, creates_at_once: bool, note: bootstrap::Note) {
         let Proposer { node, forwarder, .. } = &self.proposer;
         let newcomer = Newcomer {
@@ -166,7 +166,7 @@ impl<M: StateMachine> Replica<M> {
     }
 }
 
-/// The parts of a replica that see what its node applies.
+/// The components that are notified of applied entries.
 struct Observers<R> {
     replies: Arc<Replies<R>>,
     tags: Arc<Tags>,
@@ -184,7 +184,7 @@ impl<R: Send + 'static> Observers<R> {
         }
     }
 
-    /// Lets the node report what it applies, and copy the state in the background.
+    /// Configures the node to notify these observers, and to clone the state in the background.
     fn parts<M: StateMachine<Reply = R>>(&self) -> ExtraParts<M> {
         let replies = Arc::clone(&self.replies);
         let tags = Arc::clone(&self.tags);
@@ -196,7 +196,7 @@ impl<R: Send + 'static> Observers<R> {
         parts.applied = Some(Arc::new(move |block| {
             tags.observe(&block);
             old_entries.observe(&block);
-            // The send fails while no stream exists.
+            // Ignore the error, which only means that there are no subscribers.
             drop(blocks.send(block));
         }));
         parts

@@ -1,11 +1,11 @@
-//! Writes and reads the state of an application as a stream, so that its bytes are never in memory as a whole.
+//! Streams the application state to and from a snapshot, without buffering the whole encoding in memory.
 //!
 //! ```text
 //! snapshot   header, from version 2 on | state (postcard) | length of the state u64 | MARK u64
 //! header     0xff [20] | MARK u64 | version u32
 //! ```
-//! The numbers are little-endian. No integer or length of postcard starts like the header. The trailer states where the
-//! state ends, so it decodes exactly or not at all. Earlier releases write no trailer, and ignore one.
+//! Integers are little-endian. The header is unambiguous because it is not a valid postcard varint. The trailer lets the
+//! reader check that decoding consumed exactly the state's bytes. Earlier releases neither write nor read it.
 
 use std::cell::OnceCell;
 use std::io::{self, BufWriter, Read, Write};
@@ -41,7 +41,7 @@ pub(super) fn write(state: &impl Serialize, version: u32, out: &mut dyn Write) -
     counted.out.write_all(&trailer(counted.bytes))
 }
 
-/// Keeps the first error, because postcard hides it, and the store must recognise a full disk.
+/// Counts bytes and saves the first I/O error, which postcard discards but the store needs to detect a full disk.
 struct CountingWriter<'a> {
     out: &'a mut dyn Write,
     bytes: u64,
@@ -64,12 +64,12 @@ impl Write for CountingWriter<'_> {
 pub(super) struct StateReader<'a> {
     pub(super) version: u32,
     reader: &'a mut dyn Read,
-    /// The unread bytes start at `at`. The length of a trailer stays before them.
+    /// Unread data starts at `at`. The preceding `TRAILER_BYTES` are retained, so the trailer can be checked at EOF.
     buffer: Vec<u8>,
     at: usize,
-    /// The number of bytes of the state before `buffer`.
+    /// The offset of `buffer[0]` within the encoded state.
     offset: u64,
-    /// The error of `reader`. It is the real cause of a failure to decode.
+    /// The first I/O error from `reader`. Takes precedence over the decoding error that it causes.
     pub(super) error: Option<io::Error>,
 }
 
@@ -89,7 +89,7 @@ impl<'a> StateReader<'a> {
         state
     }
 
-    /// Returns `false` at the end, and after an error.
+    /// Reads more data into the buffer. Returns `false` on EOF or error.
     #[cold]
     fn refill(&mut self) -> bool {
         let done = self.at.saturating_sub(TRAILER_BYTES);
@@ -141,12 +141,12 @@ impl<'a> StateReader<'a> {
 
 struct Source<'de, 'a> {
     state: &'de mut StateReader<'a>,
-    /// The end of the list.
+    /// The arena's last node, where new buffers are appended.
     lent: &'de BorrowArena,
 }
 
-/// A list of the bytes that a type has asked to borrow. They must live until the whole state is decoded. `String` and
-/// `Vec` borrow nothing.
+/// A linked list of buffers that keeps borrowed bytes alive until the whole state is decoded. Owned types such as
+/// `String` and `Vec` do not use it.
 #[derive(Default)]
 struct BorrowArena {
     bytes: Box<[u8]>,
@@ -154,7 +154,7 @@ struct BorrowArena {
 }
 
 impl Drop for BorrowArena {
-    /// A recursive drop of a long list would overflow the stack.
+    /// Drops iteratively, because recursing through a long list would overflow the stack.
     fn drop(&mut self) {
         while let Some(mut next) = self.next.take() {
             self.next = std::mem::take(&mut next.next);

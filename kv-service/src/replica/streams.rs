@@ -13,14 +13,14 @@ use tokio::task::{JoinError, JoinHandle};
 
 use super::application::{Application, Simple, codec};
 
-/// The number of applied blocks that a replica keeps for a slow stream.
+/// The number of applied blocks buffered for slow subscribers.
 pub(super) const KEPT_BLOCKS: usize = 1024;
 
-/// What a replica has applied.
+/// An item in an [`Events`] stream.
 #[non_exhaustive]
 pub enum Event<A: Application> {
-    /// The whole state after the entry with this index. It replaces all earlier events. A stream starts with this
-    /// event, and repeats it after a snapshot from the leader, or if the consumer is too slow.
+    /// The full state as of this log index, superseding all earlier events. Sent first, and again whenever the replica
+    /// installs a snapshot from the leader or the consumer falls too far behind.
     State(LogIndex, A),
     /// The next command, and the index of its entry.
     Command(LogIndex, A::Command),
@@ -35,16 +35,16 @@ impl<A: Application<Command: fmt::Debug> + fmt::Debug> fmt::Debug for Event<A> {
     }
 }
 
-/// The commands that a replica applies, in the order of the log. The replica never waits for the consumer.
-/// An unread stream keeps up to 1024 batches of commands in memory, so drop a stream that you do not read.
+/// A stream of applied commands, in log order. The replica never waits for the consumer. An unread stream holds up to
+/// 1024 batches in memory, so drop it when you no longer need it.
 pub struct Events<A: Application> {
     node: NodeHandle<Simple<A>>,
     blocks: broadcast::Receiver<Block>,
     /// The newest block that the stream has received.
     block: Option<Block>,
-    /// The last entry that the consumer knows. `None` if the consumer needs the whole state.
+    /// The last index delivered to the consumer. `None` if the full state must be sent next.
     known: Option<LogIndex>,
-    /// Copies the state. A cancelled call leaves it to the next one.
+    /// The task cloning the state. Stored here so that the next call can resume after a cancellation.
     copying: Option<JoinHandle<Result<(LogIndex, A), ReadError>>>,
 }
 
@@ -53,7 +53,7 @@ impl<A: Application> Events<A> {
         Self { node, blocks, block: None, known: None, copying: None }
     }
 
-    /// Waits for the next event. Returns `None` when the replica has stopped. A cancelled call loses no event.
+    /// Waits for the next event. Returns `None` once the replica has stopped. Cancel-safe.
     pub async fn next(&mut self) -> Option<Event<A>> {
         loop {
             let Some(known) = self.known else { return self.state().await };
@@ -70,8 +70,8 @@ impl<A: Application> Events<A> {
                     }
                 }
                 _ => {
-                    // The replica sends each block before it reports the index. So only a snapshot leaves the
-                    // channel empty.
+                    // Blocks are sent before the applied index advances, so an empty channel after this wait means that a
+                    // snapshot was installed.
                     let is_stopped = self.node.wait_applied(known.next()).await.is_err();
                     match self.blocks.try_recv() {
                         Ok(block) => self.block = Some(block),
@@ -106,14 +106,14 @@ impl<A: Application> Events<A> {
     }
 }
 
-/// The leader that a replica knows. A replica that is cut off can name a leader for one more election timeout,
-/// so use a command, and not this value, to decide which process may act.
+/// A replica's view of the current leader. On a partitioned replica it can be stale for an election timeout, so use a
+/// replicated command rather than this value for mutual exclusion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leadership {
     /// The term. Each leader has a higher term than all earlier ones.
     pub term: Term,
-    /// The leader, or `None` while the replica knows no leader.
+    /// The leader, or `None` if unknown.
     pub leader: Option<Member>,
     /// Whether this replica is the leader.
     pub is_leader: bool,
@@ -124,7 +124,7 @@ pub struct Leadership {
 pub struct Leaders {
     id: NodeId,
     observed: watch::Receiver<Observation>,
-    /// The leader of the last result, with its term. `None` before the first result.
+    /// The term and leader last returned by `next`. `None` before the first call.
     reported: Option<Option<(Term, NodeId)>>,
 }
 
@@ -133,10 +133,10 @@ impl Leaders {
         Self { id, observed, reported: None }
     }
 
-    /// Returns the current leader at the first call, and then waits for each change. Returns `None` when the
-    /// replica has stopped.
+    /// The first call returns the current leader, and later calls wait for a change. Returns `None` once the replica has
+    /// stopped.
     pub async fn next(&mut self) -> Option<Leadership> {
-        // The last observation of a stopped replica can still name it as the leader.
+        // Check for shutdown first, because a stopped replica's last observation may still show it as leader.
         self.observed.has_changed().ok()?;
         let key = |seen: &Observation| leader(seen).map(|leader| (seen.term, leader.id));
         let seen = self.observed.wait_for(|seen| self.reported != Some(key(seen))).await.ok()?;

@@ -4,15 +4,15 @@
 //! ```text
 //! tag   process u64 | sequence u64
 //! ```
-//! The tag is the end of an entry, see `encoding`.
+//! The tag occupies the last bytes of an entry (see `encoding`).
 //!
-//! Invariant (once in a term): each attempt names a term, and only the leader of that term appends it. That leader
-//! remembers its attempts in [`Admissions`], and appends each command once. It needs no disk for this, because a
-//! restarted node never leads in the same term again. `[Raft §5.2]`
+//! Invariant (once in a term): each attempt is bound to a term, and only that term's leader may append it. The leader
+//! tracks attempts in [`Admissions`], so it appends each command at most once. This state need not be persisted, because
+//! a restarted node never leads the same term again. `[Raft §5.2]`
 //!
-//! Invariant (settled term): a command moves to a later term only after its replica has applied an entry of a later
-//! term, and has seen each entry before it without finding the tag. Terms never fall along a log, so no earlier
-//! attempt can be applied any more. `[Raft §5.3]`
+//! Invariant (settled term): a replica retries a command in a later term only after it has applied an entry from a later
+//! term, and has scanned the preceding entries without finding the tag. Terms never decrease along the log, so the
+//! earlier attempts can no longer be applied. `[Raft §5.3]`
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -26,9 +26,9 @@ use super::lock;
 /// The length of a tag in bytes.
 pub(super) const TAG_BYTES: usize = 16;
 
-/// The commands of this process that wait for their entries.
+/// Issues tags, and tracks this process's pending commands.
 pub(super) struct Tags {
-    /// A random number that identifies this start of the replica.
+    /// A random id, regenerated each time the replica starts.
     process: u64,
     state: Mutex<State>,
 }
@@ -36,14 +36,14 @@ pub(super) struct Tags {
 #[derive(Default)]
 struct State {
     last_sequence: u64,
-    /// The entry of each waiting command, once it is applied.
+    /// Maps each pending command's sequence number to its entry id, or to `None` until it is applied.
     waiting: BTreeMap<u64, Option<EntryId>>,
-    /// The replica has seen all entries after `gap_end` through `last`. A snapshot moves `gap_end`.
+    /// All entries in `(gap_end, last]` have been scanned. Installing a snapshot skips entries, and advances `gap_end`.
     gap_end: LogIndex,
     last: LogIndex,
 }
 
-/// The tag of one command. The command waits until this value is dropped.
+/// One command's tag. The command is tracked as pending until this is dropped.
 pub(super) struct Tag<'a> {
     tags: &'a Tags,
     sequence: u64,
@@ -55,7 +55,7 @@ pub(super) struct Attempt {
     pub(super) term: Term,
     process: u64,
     sequence: u64,
-    /// No command of the process with a lower sequence number still waits.
+    /// The process's lowest pending sequence number. The leader can forget anything below it.
     floor: u64,
 }
 
@@ -72,7 +72,7 @@ impl Tags {
         Tag { tags: self, sequence }
     }
 
-    /// Records the last entry of the snapshot with which the replica has started.
+    /// Starts tracking after `applied`, the last index restored at startup.
     pub(super) fn start_after(&self, applied: LogIndex) {
         let mut state = lock(&self.state);
         if state.last == LogIndex::ZERO {
@@ -80,7 +80,7 @@ impl Tags {
         }
     }
 
-    /// Searches an applied block for the waiting commands.
+    /// Scans an applied block for the tags of pending commands.
     pub(super) fn observe(&self, block: &Block) {
         let mut state = lock(&self.state);
         if block.first_index() != state.last.next() {
@@ -100,12 +100,11 @@ impl Tags {
         }
     }
 
-    /// The last entry that the replica has seen.
     pub(super) fn last_seen(&self) -> LogIndex {
         lock(&self.state).last
     }
 
-    /// Whether the replica has seen each entry after `after` through `through`.
+    /// Whether every entry in `(after, through]` has been scanned.
     pub(super) fn has_seen(&self, after: LogIndex, through: LogIndex) -> bool {
         let state = lock(&self.state);
         state.gap_end <= after && through <= state.last
@@ -134,11 +133,11 @@ impl Drop for Tag<'_> {
     }
 }
 
-/// The forwarded commands that this replica has admitted in the newest term in which it has led.
+/// The leader's deduplication table: the forwarded commands accepted in its latest term, by process.
 #[derive(Default)]
 pub(super) struct Admissions(Mutex<(Term, BTreeMap<u64, Window>)>);
 
-/// The admitted commands of one process, from its floor on.
+/// The sequence numbers accepted from one process, at or above its `floor`.
 #[derive(Default)]
 struct Window {
     floor: u64,
@@ -146,7 +145,7 @@ struct Window {
 }
 
 impl Admissions {
-    /// Returns `false` if the leader may already have appended the command.
+    /// Records an attempt. Returns `false` if it may be a duplicate, which must not be appended.
     pub(super) fn admit(&self, attempt: Attempt) -> bool {
         let (term, windows) = &mut *lock(&self.0);
         if attempt.term > *term {
@@ -164,7 +163,7 @@ impl Admissions {
         attempt.sequence >= window.floor && window.admitted.insert(attempt.sequence)
     }
 
-    /// Forgets an admitted attempt that the node has refused.
+    /// Forgets an attempt that the Raft node rejected, so that it can be retried.
     pub(super) fn withdraw(&self, attempt: Attempt) {
         let (term, windows) = &mut *lock(&self.0);
         if let Some(window) = windows.get_mut(&attempt.process).filter(|_| *term == attempt.term) {

@@ -3,7 +3,7 @@
 //! ```text
 //! MAGIC [8] | format u32 = 1 | length of the head u32 | head (postcard) | state | CRC-32 of all before it, u32
 //! ```
-//! The numbers are little-endian. The state has the bytes that the state machine writes for a snapshot.
+//! Integers are little-endian. The state is in the state machine's snapshot format.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -83,7 +83,7 @@ fn write_checked(path: &Path, head: &Head, view: Box<dyn SnapshotView>) -> io::R
     let mut out = Checksummed { out: BufWriter::new(&file), sum: crc32fast::Hasher::new() };
     out.write_all(&[MAGIC, &FORMAT.to_le_bytes()[..], &length.to_le_bytes(), &head].concat())?;
     let check = view.write_unchecked(&mut out)?;
-    // The check decodes the state, which needs the memory of this copy.
+    // Free this copy of the state before the check decodes another.
     drop(view);
     let checksum = out.sum.clone().finalize();
     out.write_all(&checksum.to_le_bytes())?;

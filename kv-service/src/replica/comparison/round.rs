@@ -17,7 +17,7 @@ pub(in crate::replica) struct Answer {
     pub(super) applied: LogIndex,
     pub(super) fingerprint: Option<Fingerprint>,
     pub(super) took: Duration,
-    /// Whether the member has finished its replay check without an alarm. Releases before 0.1.5 do not say.
+    /// Whether the member has passed its replay check. Releases before 0.1.5 omit this field.
     pub(super) is_trusted: bool,
 }
 
@@ -75,7 +75,7 @@ impl Round {
         missing.map(|member| member.name.clone()).collect()
     }
 
-    /// The names of the members with the same state. The largest group is first.
+    /// Groups member names by state, largest group first.
     fn groups(&self) -> Vec<Vec<String>> {
         let mut by_state = Vec::<(Fingerprint, Vec<String>)>::new();
         for member in self.members.members() {
@@ -96,7 +96,7 @@ impl Round {
         (groups.len() > 1).then_some(Difference { index: self.question.at, groups })
     }
 
-    /// Returns `None` if the digests are equal, but one is missing. That member could be the different one.
+    /// Returns `None` if the round is inconclusive: all digests received match, but a member's digest is missing.
     pub(super) fn verdict(&self) -> Option<Option<Difference>> {
         let difference = self.difference();
         let is_complete = self.members.members().iter().all(|member| self.has_digest_of(member.id));
@@ -108,12 +108,12 @@ impl Round {
         all().any(|one| all().any(|other| one.differs_only_in_byte_order(other)))
     }
 
-    /// Whether the members that have a digest and no replay alarm are a majority.
+    /// Whether a majority of members returned a digest and passed their replay check.
     pub(super) fn is_trusted(&self) -> bool {
         self.members.quorum().agrees(|id| self.has_digest_of(id) && self.answers[&id].is_trusted)
     }
 
-    /// The common answer, if a majority has answered and all answers are equal.
+    /// The agreed fingerprint, if a majority returned a digest and all digests match.
     pub(in crate::replica) fn agreed(&self) -> Option<Fingerprint> {
         let is_agreed =
             self.difference().is_none() && self.members.quorum().agrees(|id| self.has_digest_of(id));

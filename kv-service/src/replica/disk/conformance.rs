@@ -32,7 +32,7 @@ pub enum Rule {
     Restore,
     /// An interrupted restore leaves no partial state under a valid entry id.
     AtomicRestore,
-    /// Equal states have equal canonical streams.
+    /// `freeze_canonical` writes the same bytes for equal states.
     Canonical,
 }
 
@@ -62,7 +62,7 @@ impl fmt::Display for Rule {
     }
 }
 
-/// The first broken rule that [`check`] has found.
+/// The first rule violation found by [`check`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{rule:?}: {rule}, but {found}")]
 #[non_exhaustive]
@@ -73,7 +73,7 @@ pub struct Violation {
     pub found: String,
 }
 
-/// Prints the whole sentence, because tests usually `unwrap` the result.
+/// Delegates to `Display`, so that `unwrap` in a test prints a readable message.
 impl Debug for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -92,16 +92,16 @@ impl Rule {
     }
 }
 
-/// Drives an application through batches of all sizes, reopens, repeated batches, snapshots beside writes, interrupted
-/// restores and process kills.
+/// Exercises an application with varying batch sizes, database reopens, repeated batches, snapshots concurrent with
+/// writes, interrupted restores and process kills.
 ///
 /// * `open` opens the database in a directory, and creates it if the directory is empty.
 /// * `command` returns the command for a log index from 1 to 120. Cover every kind of command.
 /// * `contents` reads all of the application's data, in a fixed order and without the entry id.
 ///
-/// To kill the application, the check runs the calling test again in child processes, up to this call. So call it on the
-/// test's own thread or from `main`, and inside `Runtime::enter` for an async driver. The kills come at random times, so
-/// they can miss a very short gap between two transactions. They cannot reveal a missing fsync.
+/// To simulate crashes, the check reruns the calling test in child processes and kills them inside this call. It must
+/// therefore be called on the test's own thread or from `main` (and inside `Runtime::enter` for an async driver). Kills
+/// are randomly timed, so they may miss a very short gap between transactions, and cannot detect a missing fsync.
 ///
 /// # Errors
 /// The first [`Violation`].

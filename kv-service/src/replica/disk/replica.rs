@@ -1,4 +1,4 @@
-//! Starts and uses the replica of a [`DiskApplication`].
+//! [`DiskReplica`], the handle for running a [`DiskApplication`].
 
 use std::ops::Deref;
 
@@ -23,7 +23,7 @@ impl<A: DiskApplication> DiskReplica<A> {
     /// Starts a replica, which resumes after the database's last entry. Returns before the cluster has a leader.
     ///
     /// # Errors
-    /// The errors of [`Replica::start_with_extra`], and a database that is unreadable or belongs to another log.
+    /// As for [`Replica::start_with_extra`]. Also fails if the database is unreadable or does not match the Raft log.
     pub async fn start(options: Options, extra: ExtraOptions, application: A) -> Result<Self, StartError> {
         let replica = start(options, extra, None, OnDisk::new(application), OnDisk::attach).await?;
         Ok(Self { replica })
@@ -44,21 +44,21 @@ impl<A: DiskApplication> DiskReplica<A> {
         Ok(Self { replica })
     }
 
-    /// Replicates a command, and returns its reply once the local database contains it. Like [`Replica::execute`], it
-    /// works on every replica, retries during a failover, and applies the command at most once.
+    /// Replicates a command and returns its reply once it is applied to the local database. Like [`Replica::execute`], it
+    /// works on any replica, retries during a failover, and applies the command at most once.
     ///
     /// # Errors
     /// The errors of [`Replica::execute`].
     ///
     /// # Panics
-    /// If postcard does not support the command, which is then not proposed.
+    /// If postcard does not support the command's type. Nothing is proposed in that case.
     pub async fn execute(&self, command: &A::Command) -> Result<A::Reply, ProposeError> {
         let reply = self.replica.execute_with(codec::<A>(), command).await?;
         Ok(reply.expect("each command has a reply"))
     }
 
-    /// Runs `query` on a thread that may block. This replica's commands and other reads wait for it, but heartbeats do
-    /// not. To run queries in parallel, pass an empty closure, and then use a database connection of your own.
+    /// Runs `query` on a blocking thread. It delays this replica's commands and other reads, but not heartbeats. To run
+    /// queries in parallel, pass an empty closure as a read barrier, then query over your own database connection.
     ///
     /// # Errors
     /// The errors of [`Replica::read`].

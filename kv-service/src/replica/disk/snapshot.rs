@@ -4,8 +4,8 @@
 //! snapshot   frame(term) | frame(index, version) | frame(1, payload)… | frame(0)
 //! frame      length u64, little-endian | that many bytes of postcard
 //! ```
-//! A payload is one record, or a piece of a byte stream. A missing version means 1, so the snapshots that the `on_disk`
-//! example wrote in releases up to 0.1.5 load too.
+//! A payload is one record or one chunk of a byte stream. The version defaults to 1 if absent, for compatibility with
+//! snapshots written by the `on_disk` example in releases up to 0.1.5.
 
 use std::fmt;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
@@ -38,7 +38,8 @@ pub struct SnapshotWriter<'a> {
 }
 
 impl SnapshotWriter<'_> {
-    /// The application version whose records to write. During an upgrade it is the old one, which all members can read.
+    /// The application version whose record format must be written. During an upgrade, this is still the old version, so
+    /// that every member can read the snapshot.
     #[must_use]
     pub const fn version(&self) -> u32 {
         self.version
@@ -113,7 +114,7 @@ pub(super) fn write(view: DatabaseView, header: Header, out: &mut dyn Write) -> 
     out.flush()
 }
 
-/// Combines the length and the CRC-32 of all payloads. Different releases compare this number, so it must never change.
+/// Combines the total length and CRC-32 of the payloads. Compared across releases, so the algorithm must never change.
 pub(super) fn digest(view: DatabaseView, header: Header) -> io::Result<u64> {
     let mut checksum = crc32fast::Hasher::new();
     let mut length = 0;
@@ -125,7 +126,7 @@ pub(super) fn digest(view: DatabaseView, header: Header) -> io::Result<u64> {
     Ok(length << 32 | u64::from(checksum.finalize()))
 }
 
-/// Returns what a [`SnapshotWriter`] received, either as [records](Self::record) or as a byte stream through [`Read`].
+/// Reads back the output of a [`SnapshotWriter`], as [records](Self::record) or as a byte stream through [`Read`].
 #[non_exhaustive]
 pub struct SnapshotReader<'a> {
     source: BufReader<&'a mut dyn Read>,
@@ -133,7 +134,7 @@ pub struct SnapshotReader<'a> {
     frame: Vec<u8>,
     /// The start of the unread bytes in `frame`.
     position: usize,
-    /// The first error fails all later calls, so a restore that ignores it gets no entry id to store.
+    /// The first error. Later calls return it too, so `finish` fails even if the application ignored it.
     error: Option<io::Error>,
 }
 
@@ -159,7 +160,7 @@ impl<'a> SnapshotReader<'a> {
     /// Reads the next record. Returns `None` after the last one.
     ///
     /// # Errors
-    /// The disk has failed, or the record has another type.
+    /// If the disk read fails, or the record does not decode as `T`.
     pub fn record<T: DeserializeOwned>(&mut self) -> io::Result<Option<T>> {
         let Some(payload) = self.unread()? else { return Ok(None) };
         let reason = match postcard::take_from_bytes(payload) {
@@ -182,7 +183,7 @@ impl<'a> SnapshotReader<'a> {
     /// Checks that the whole snapshot has been read, and returns the entry id to store. Call it before you commit.
     ///
     /// # Errors
-    /// Data is left, or an earlier read has failed.
+    /// If unread data remains, or an earlier read failed.
     pub fn finish(&mut self) -> io::Result<EntryId> {
         match self.unread()? {
             Some(_) => {
@@ -192,7 +193,7 @@ impl<'a> SnapshotReader<'a> {
         }
     }
 
-    /// Returns the rest of the current payload, or else the next one.
+    /// Returns the unread part of the current payload, moving to the next payload if it is exhausted.
     fn unread(&mut self) -> io::Result<Option<&[u8]>> {
         let advanced = match self.error.take() {
             Some(error) => Err(error),

@@ -38,7 +38,7 @@ impl<A: DiskApplication> OnDisk<A> {
         Self { application, applied: EntryId::ZERO, runtime: Handle::current() }
     }
 
-    /// Reads the database's position. The data directory is locked by now, so an earlier process has stopped writing.
+    /// Reads the stored entry id. Called with the data directory locked, so no earlier process can still be writing.
     pub(super) fn attach(&mut self, parts: &mut ExtraParts<Self>) -> Result<(), StartError> {
         parts.drops_in_background = true;
         self.applied = self.application.applied().map_err(|source| StartError::Database { source })?;
@@ -50,7 +50,7 @@ impl<A: DiskApplication> OnDisk<A> {
         if found != expected {
             return Err(format!(
                 "after `{method}`, the database is at entry {found} (expected {expected}): store the entry id in the same \
-                 transaction as the data. Then move the database aside, and the replica rebuilds it"
+                 transaction as the data. Then move the database aside so that the replica rebuilds it"
             )
             .into());
         }
@@ -59,7 +59,7 @@ impl<A: DiskApplication> OnDisk<A> {
     }
 
     fn frozen(&self, version: u32) -> Box<dyn SnapshotView> {
-        // A new cluster briefly has version 1, even if the application has never supported it.
+        // Fall back to the current version: a new cluster starts at version 1 even if that is unsupported.
         let version = if codec::<A>().conversions(version).is_ok() { version } else { A::VERSION };
         Box::new(Frozen {
             view: Cell::new(Some(self.application.freeze())),
@@ -150,7 +150,7 @@ impl SnapshotView for Frozen {
 }
 
 impl Drop for Frozen {
-    /// An async driver needs the runtime to end an unused read transaction.
+    /// Enters the runtime, which an async driver needs to close an unused read transaction.
     fn drop(&mut self) {
         let _context = self.runtime.enter();
         drop(self.view.take());

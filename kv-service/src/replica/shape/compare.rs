@@ -4,10 +4,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::{ALIAS, BYTE, Field, Kind, Shape, Variant, joined};
 
-/// The number of changes that a message names.
+/// The maximum number of changes listed in a message.
 const SHOWN: usize = 3;
 
-/// The differences between two shapes. Each text names its field. Appended variants and wider integers are no change.
+/// Describes each field that differs between two shapes. Appended variants and widened integers are not reported.
 #[derive(Debug, Default)]
 pub(in crate::replica) struct Changes {
     /// Changes that make the reader decode the wrong values.
@@ -50,14 +50,14 @@ pub(super) fn changes(name: &str, writer: &Shape, reader: &Shape) -> Changes {
 struct Pair<'a> {
     writer: &'a Shape,
     reader: &'a Shape,
-    /// The place, and the records of the writer and the reader.
+    /// Record pairs still to compare, as (path, writer's record, reader's record).
     waiting: VecDeque<(String, usize, usize)>,
     changes: Changes,
-    /// Off while a move is examined, because a payload can contain its own enum.
+    /// Disabled inside `has_same_payload`, to avoid infinite recursion on recursive enums.
     finds_moved_variants: bool,
 }
 
-/// The name of a field without the positions at its end, which a tuple inside it adds.
+/// Returns the field's path without trailing tuple indexes.
 fn field_name(field: &Field) -> &str {
     let mut name = field.path.as_str();
     while let (outer, last) = name.rsplit_once('.').unwrap_or(("", name))
@@ -76,7 +76,7 @@ fn is_same(one: &str, other: &str) -> bool {
     one.matches('.').count() == other.matches('.').count() && one.split('.').zip(other.split('.')).all(shares)
 }
 
-/// Returns the old and the new position of each name that both lists have at different positions.
+/// Returns the old and new position of every name that moved.
 fn moves(written: &[&str], read: &[&str]) -> Vec<(usize, usize)> {
     let position = |names: &[&str], name: &str| names.iter().position(|other| is_same(other, name));
     let mut moves = Vec::new();
@@ -106,7 +106,7 @@ impl<'a> Pair<'a> {
 
     fn run(mut self, name: &str, written: usize, read: usize) -> Changes {
         self.records(name, written, read);
-        // The search is breadth-first, so a part of a recursive type is named by its shortest path.
+        // Search breadth-first, so that changes in a recursive type are reported under their shortest path.
         let mut compared = BTreeSet::new();
         while let Some((place, written, read)) = self.waiting.pop_front() {
             if compared.insert((written, read)) {
@@ -130,7 +130,7 @@ impl<'a> Pair<'a> {
     fn compare(&mut self, place: &str, written: usize, read: usize) {
         let written = self.writer.record(written);
         let read = self.reader.record(read);
-        // An unknown part can have any number of fields, so the later ones correspond only if it has stayed the same.
+        // An `Unknown` field may hide any number of fields, so stop comparing at the first one that changed.
         let is_uncertain = |(old, new): (&Field, &Field)| {
             (old.kind == Kind::Unknown || new.kind == Kind::Unknown) && old != new
         };
@@ -201,7 +201,7 @@ impl<'a> Pair<'a> {
     fn variants(&mut self, place: &str, written: &[Variant], read: &[Variant]) {
         let old_names: Vec<_> = written.iter().map(|variant| variant.name.as_str()).collect();
         let new_names: Vec<_> = read.iter().map(|variant| variant.name.as_str()).collect();
-        // If `Put` becomes `PutV1` in its place and a new `Put` has another payload, only the name has moved.
+        // Renaming `Put` to `PutV1` and adding a new `Put` with a different payload is not a move.
         let is_name_reused = |from: usize, to: usize| {
             let kept = from.min(to);
             self.has_same_payload(&written[kept], &read[kept])
@@ -229,7 +229,7 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// Whether each value of `narrow` has the same bytes as a value of `wide`.
+/// Whether every encoded `narrow` value is also a valid encoding of `wide`.
 fn can_replace(shape: &Shape, narrow: &Kind, other: &Shape, wide: &Kind) -> bool {
     let is_empty = |variant: &Variant| shape.record(variant.record).is_empty();
     match (narrow, wide) {
@@ -250,7 +250,7 @@ fn described(kind: &Kind) -> String {
         Kind::Integer { is_signed: true, bits } => format!("i{bits}"),
         Kind::Integer { is_signed: false, bits } => format!("u{bits}"),
         Kind::Float { bits } => format!("f{bits}"),
-        Kind::Text => "a text".to_owned(),
+        Kind::Text => "a string".to_owned(),
         Kind::Sequence(_) => "a collection".to_owned(),
         Kind::Choice(variants) => match variants.first().map(|first| first.name.as_str()) {
             Some("false") => "a bool".to_owned(),

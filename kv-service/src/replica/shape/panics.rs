@@ -12,7 +12,7 @@ thread_local! {
 /// Runs a probe and ignores its panic. All other panics go to the hook that was installed before the first probe.
 pub(super) fn contain(probe: impl FnOnce()) {
     static WRAP_HOOK: Once = Once::new();
-    // A panic that aborts must keep its message, and a panicking thread cannot change the hook.
+    // Leave the hook alone if panics abort (the message must be shown) or during a panic (`set_hook` would fail).
     if cfg!(panic = "unwind") && !std::thread::panicking() {
         WRAP_HOOK.call_once(|| {
             let hook = panic::take_hook();

@@ -15,7 +15,7 @@ use serde::de::{
 
 use super::{Kind, panics};
 
-/// The text and the bytes of each attempt. Dates, URLs and UUIDs accept one of them.
+/// The sample string and bytes for each attempt, chosen so that dates, URLs and UUIDs each accept at least one.
 const SAMPLES: [(&str, &[u8]); 4] =
     [("1", &[]), ("1", &[1; 16]), ("2000-01-01", &[1; 32]), ("http://localhost/", &[])];
 
@@ -23,10 +23,10 @@ const SAMPLES: [(&str, &[u8]); 4] =
 const MAX_SAMPLE_DEPTH: u32 = 24;
 const MAX_SAMPLES: u32 = 500;
 
-/// The name of a visitor's type. It identifies the types that can contain themselves.
+/// A visitor's type name, used to detect recursive types.
 pub(super) type Identity = &'static str;
 
-/// What a type expects.
+/// A probe's result: the kind of value that the type asked the deserializer for.
 pub(super) enum Expected {
     Leaf(Kind),
     Bool,
@@ -42,13 +42,13 @@ pub(super) enum Expected {
     Member(u64),
 }
 
-/// Each step of `path` is the position of a field, an element or a variant. In a map, 0 is the key and 1 the value.
-/// With a `name`, the probe passes it to the struct or enum at the end of the path.
+/// Returns what `T` expects at `path`, a list of field, element or variant indexes (in a map, 0 is the key and 1 the
+/// value). If `name` is given, resolves that field or variant name in the struct or enum at `path` instead.
 pub(super) fn look<T: DeserializeOwned>(path: &[usize], name: Option<&str>) -> Expected {
     let once = |number| {
         let attempt = Attempt { number, name, samples: Cell::new(0), found: Cell::new(None) };
         let probe = Probe { goal: Goal::Path(path), attempt: &attempt };
-        // A conversion can panic at a sample, which is no error of the application.
+        // Ignore panics: the application's conversions may legitimately panic on a made-up sample.
         panics::contain(|| drop(T::deserialize(probe)));
         attempt.found.into_inner()
     };
@@ -59,14 +59,14 @@ struct Attempt<'a> {
     number: usize,
     name: Option<&'a str>,
     samples: Cell<u32>,
-    /// The error cannot carry the result, because a type can replace it.
+    /// The result. It is not carried in the error, because a `Deserialize` implementation may replace that.
     found: Cell<Option<Expected>>,
 }
 
 #[derive(Clone, Copy)]
 enum Goal<'a> {
     Path(&'a [usize]),
-    /// `of` is the name of the type that needs the sample.
+    /// Produce a sample value for the type named `of`.
     Sample {
         depth: u32,
         of: &'static str,
@@ -98,12 +98,12 @@ impl<'a> Probe<'a> {
         stop()
     }
 
-    /// Returns `Ok` if the probe needs a sample of this value.
+    /// Handles a value with no children. Returns `Ok` if the caller should supply a sample.
     fn leaf(self, found: Expected) -> Result<(), Error> {
         self.enter(found)?.map_or(Ok(()), |_| Err(stop()))
     }
 
-    /// Returns the next step and its probe, or `None` if the probe needs a sample of this value.
+    /// Descends one step, returning the child's index and probe, or `None` if the caller should supply a sample.
     fn enter(self, found: Expected) -> Result<Option<(usize, Self)>, Error> {
         match self.goal {
             Goal::Path([]) => Err(self.report(found)),
@@ -113,7 +113,7 @@ impl<'a> Probe<'a> {
         }
     }
 
-    /// Passes a value to a type: a sample, or the rest of the path.
+    /// Deserializes `seed`, either by continuing along the path or by supplying a sample.
     fn pass<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
         match self.goal {
             Goal::Path(_) => seed.deserialize(self),
@@ -124,7 +124,7 @@ impl<'a> Probe<'a> {
     fn sample<'de, S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, Error> {
         let of = type_name::<S::Value>();
         let count = self.attempt.samples.replace(self.attempt.samples.get() + 1);
-        // With `panic = "abort"`, a panic would kill the process.
+        // With `panic = "abort"`, sample only standard library types, since a panic would kill the process.
         if count >= MAX_SAMPLES || cfg!(panic = "abort") && !is_standard(of) {
             return Err(stop());
         }
@@ -132,7 +132,7 @@ impl<'a> Probe<'a> {
         seed.deserialize(Self { goal: Goal::Sample { depth, of }, ..self })
     }
 
-    /// A type that converts a text after it has decoded it gets no sample, because such a conversion often panics.
+    /// Returns the sample string and bytes. Fails for types that convert the decoded string, because they often panic.
     fn text<'de, V: Visitor<'de>>(self, found: Expected) -> Result<(&'static str, &'static [u8]), Error> {
         self.leaf(found)?;
         match self.goal {
@@ -222,7 +222,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Error> {
-        // A derived visitor also accepts a sequence, which reveals the inner type to the sample.
+        // Pass derived visitors a one-element sequence, so that `sample` learns the inner type's name.
         match self.goal {
             Goal::Sample { .. } if type_name::<V>().contains("__Visitor") => {
                 visitor.visit_seq(self.elements(1, None))
@@ -279,7 +279,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
             return visitor.visit_map(naming);
         }
         match self.enter(Expected::Struct(names))? {
-            // A derived visitor accepts one field alone. A hand-written one may accept only all fields in their order.
+            // Try the target field alone first, as derived visitors allow. Hand-written ones may need all fields in
+            // order.
             Some((position, inner)) if self.attempt.number == 0 => {
                 visitor.visit_map(Chosen { key: Some(Key::Position(position)), inner })
             }
@@ -319,7 +320,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 }
 
-/// A number of samples, and then the value on the path.
+/// Yields `samples` filler elements, followed by the element being probed.
 struct Elements<'a> {
     outer: Probe<'a>,
     samples: usize,
@@ -349,7 +350,7 @@ impl<'de> MapAccess<'de> for Elements<'_> {
         self.next_element_seed(seed)?.ok_or_else(stop)
     }
 
-    /// The usual maps ask for both at once, so the probe of a value needs no sample of its key.
+    /// Most maps request the key and value together, so the value can be probed without a sample key.
     fn next_entry_seed<K: DeserializeSeed<'de>, S: DeserializeSeed<'de>>(
         &mut self,
         key: K,
@@ -370,7 +371,7 @@ enum Key<'a> {
 
 /// One field of a struct, or one variant of an enum.
 struct Chosen<'a> {
-    /// A visitor that continues after an error gets no second key.
+    /// Taken on first use, so that a visitor that ignores errors cannot read it again.
     key: Option<Key<'a>>,
     inner: Probe<'a>,
 }
@@ -379,7 +380,7 @@ impl Chosen<'_> {
     fn key<'de, S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
         match self.key.take().ok_or_else(stop)? {
             Key::Position(position) => seed.deserialize(U64Deserializer::new(position as u64)),
-            // A derived type turns each name into a variant of this enum. Only such a type lists aliases.
+            // Derived implementations, the only ones that list aliases, map each name to a `__Field` variant.
             Key::Name(name) if type_name::<S::Value>().contains("__Field") => {
                 let member = std::mem::discriminant(&seed.deserialize(StrDeserializer::<Error>::new(name))?);
                 let number = BuildHasherDefault::<DefaultHasher>::default().hash_one(member);

@@ -3,9 +3,9 @@
 use super::{Kind, Shape};
 
 enum Stop {
-    /// The type has no such variant, or a narrower integer.
+    /// The value uses a variant that the type does not have, or an integer too large for it.
     Lacks,
-    /// The shape does not show how the bytes continue.
+    /// The shape gives too little information to scan further.
     Unknown,
 }
 
@@ -31,7 +31,7 @@ impl Shape {
                 }
                 Kind::Sequence(element) => {
                     let count: usize = take(bytes)?;
-                    // Only empty elements can outnumber the bytes.
+                    // Cap the loop: `count` can exceed the remaining bytes only if the elements are zero-sized.
                     for _ in 0..count.min(bytes.len()) {
                         self.skip(*element, bytes)?;
                     }

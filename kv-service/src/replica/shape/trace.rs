@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::probe::{Expected, Identity};
 use super::{ALIAS, BYTE, Field, Kind, Shape, Variant, joined};
 
-/// An array with more values is unknown, so that shapes stay small.
+/// Arrays that flatten to more fields than this are recorded as `Unknown`, to keep shapes small.
 const MAX_ARRAY: usize = 256;
 
-/// These limits end the trace of a type that never repeats itself.
+/// These limits ensure that tracing terminates even if recursion goes undetected.
 const MAX_PATH: usize = 64;
 const MAX_PROBES: usize = 50_000;
 
@@ -89,7 +89,7 @@ impl Tracer {
         self.records[record].push(Field { path: name.to_owned(), kind });
     }
 
-    /// Returns one name for each field or variant. Serde lists the aliases among the names.
+    /// Returns one name per field or variant, merging the aliases that serde lists as separate names.
     fn real_names(&mut self, path: &[usize], names: &[&str]) -> Vec<String> {
         let mut real = Vec::<String>::new();
         let mut previous = None;
@@ -116,7 +116,7 @@ impl Tracer {
             }
             Expected::Option(id) | Expected::Sequence(id) | Expected::Map(id) | Expected::Enum(id, _) => {
                 match self.known.get(id) {
-                    // One visitor of a trait object stands for many types.
+                    // A trait object's visitor is shared by many types, so its name does not identify a shape.
                     _ if id.contains("dyn ") => Kind::Unknown,
                     Some(kind) => kind.clone(),
                     None => self.container(id, &found, path),
@@ -128,7 +128,7 @@ impl Tracer {
         }
     }
 
-    /// The kind is known before its records are traced, because they can contain it.
+    /// Traces an enum, option or collection. Caches its kind first, because its contents may refer back to it.
     fn container(&mut self, id: Identity, found: &Expected, path: &[usize]) -> Kind {
         let kind = match found {
             Expected::Option(_) => Kind::Choice(self.variants(&["None", "Some"])),

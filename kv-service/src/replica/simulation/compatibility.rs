@@ -13,7 +13,7 @@ use super::history::{Comparable, Finding, History, REPEATS, apply, entry_bytes, 
 use super::text::{name, shown, sorted};
 use crate::replica::application::{Application, codec, shapes};
 
-/// The number of old commands that the new program must read before an unknown variant counts as a new command.
+/// How many old commands must decode in the new program before an unknown variant is diagnosed as a new command.
 const PROBES: usize = 256;
 
 const CONVERT_COMMAND: &str = "keep the old type of the commands, and convert it from and to the new type in \
@@ -25,7 +25,7 @@ const REFUSE_COMMAND: &str = "let `to_old` in `OldVersion::commands` return `Non
 const CONVERT_STATE: &str = "keep the old type of the state, and convert it from and to the new type in \
     `OldVersion::state`. Both directions must keep all data";
 
-/// Tells whether the replies of both programs to one command mean the same.
+/// Decides whether the two programs' replies to a command are equivalent.
 pub(super) type Replies<Old, A> =
     Arc<dyn Fn(&<Old as Application>::Reply, &<A as Application>::Reply) -> bool + Send + Sync>;
 
@@ -37,7 +37,7 @@ pub(super) struct Pair<'a, Old: Application, A: Application> {
 }
 
 impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
-    /// `remedy` continues a sentence.
+    /// Formats a finding. `remedy` follows a lead-in such as "In the new program,", so it starts in lower case.
     fn mistake(cause: Cause, what: &str, values: &[(&str, String)], remedy: &str) -> Finding {
         let width = values.iter().map(|(label, _)| label.len()).max().unwrap_or(0);
         let line =
@@ -52,8 +52,8 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         Finding { cause, description: format!("{what}{lines}\n{first} {remedy}") }
     }
 
-    /// Compares the shapes of the types, as a starting replica does. Values can hide such a change, because the wrong
-    /// program writes the same bytes again.
+    /// Compares the types' shapes, as a replica does at startup. Round-trip checks alone can miss a type change, because
+    /// a program may misread a value yet re-encode it to the same bytes.
     pub(super) fn check_shapes() -> Result<(), Finding> {
         if cfg!(panic = "abort") {
             return Ok(());
@@ -101,7 +101,7 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         ))
     }
 
-    /// Returns `finding`, unless one program has a fault of its own, which can explain any difference.
+    /// Fails with `finding`, unless either program also fails in isolation, in which case that failure is reported.
     fn blame<T>(&self, finding: Finding) -> Result<T, Finding> {
         self.old.check_alone().map_err(Finding::in_old_program)?;
         self.new.check_alone()?;
@@ -112,7 +112,7 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         [("old state", shown(self.old.state())), ("new state", shown(self.new.state()))]
     }
 
-    /// Returns `false` if the states differ although the snapshots are converted correctly.
+    /// Compares the states by exchanging snapshots. Returns an error for a conversion bug, `false` for other differences.
     fn have_same_state(&self, when: &str) -> Result<bool, Finding> {
         let (old, new) = (self.old.state(), self.new.state());
         let wrong = |what: &str, more: (&str, String), remedy: &str| {
@@ -146,7 +146,7 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         }
         if sorted(old) == sorted(new) {
             let what = format!(
-                "fields or variants of the state have another order: {when}, the new program loads other values from a \
+                "fields or variants of the state have another order: {when}, the new program loads the wrong values from a \
                  snapshot of the old one"
             );
             return Err(wrong(&what, ("loaded", shown(&upgraded)), CONVERT_STATE));
@@ -163,7 +163,7 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         Ok(false)
     }
 
-    /// Compares the results of the newest command, which has this position.
+    /// Compares both programs' results for the latest command, at `position`.
     pub(super) fn check_step(&self, position: usize) -> Result<(), Finding> {
         let (old, new) = (&self.old.log[position], &self.new.log[position]);
         let (old_command, new_command) = (read::<Old>(&old.entry)?.1, read::<A>(&new.entry)?.1);
@@ -206,7 +206,7 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         self.blame(Self::mistake(Cause::ChangedRule, &what, &values, &remedy))
     }
 
-    /// Whether there is evidence that two readings of one entry have different meanings.
+    /// Whether the two programs appear to have decoded the same entry as different commands.
     fn is_misread(old: &Old::Command, new: &A::Command) -> bool {
         let is_unconverted = codec::<Old>().encode(old, Old::VERSION) == codec::<A>().encode(new, A::VERSION);
         let returned =
@@ -215,7 +215,7 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
             || returned.is_none_or(|(_, returned)| sorted(&returned) != sorted(old))
     }
 
-    /// Generates an entry of the old program, and checks that the new program reads it.
+    /// Generates an entry with the old program, and checks that the new program can decode it.
     pub(super) fn old_command(&self, dice: &mut Dice) -> Result<Vec<u8>, Finding> {
         let (command, bytes) = self.old.generate(dice).map_err(Finding::in_old_program)?;
         let Err(reason) = codec::<A>().decode(&bytes) else { return Ok(bytes) };
@@ -228,15 +228,15 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         ))
     }
 
-    /// Generates an entry of the new program in the old version, and checks that the old program reads it. Returns
-    /// `None` if `execute` would refuse the command.
+    /// Generates an old-version entry with the new program, and checks that the old program can decode it. Returns `None`
+    /// if `execute` would reject the command.
     pub(super) fn new_command(&self, dice: &mut Dice) -> Result<Option<Vec<u8>>, Finding> {
         let (command, own) = self.new.generate(dice)?;
         let Some(bytes) = entry_bytes::<A>(&command, Old::VERSION) else { return Ok(None) };
         let Err(reason) = codec::<Old>().decode(&bytes) else {
             return self.check_conversion(&command, &own, &bytes).map(|()| Some(bytes));
         };
-        // After a changed field, any byte can look like an unknown variant.
+        // Rule out a changed field first, since misaligned bytes can also look like an unknown variant.
         (0..PROBES).try_for_each(|_| self.old_command(dice).map(drop))?;
         let values = [("new command", shown(&command)), ("error", format!("the command {reason}"))];
         // Serde reports an unknown variant with a custom error.
@@ -251,8 +251,8 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         })
     }
 
-    /// Checks that a command has the same effect after its conversion to the old type and back. Commands cannot be
-    /// compared, and two different ones can mean the same. `own` and `converted` are its entries in both versions.
+    /// Checks that a round trip through the old type preserves a command's effect. Commands have no `PartialEq`, and
+    /// different ones may be equivalent. `own` is the new-version entry, and `converted` the old-version entry.
     fn check_conversion(&self, command: &A::Command, own: &[u8], converted: &[u8]) -> Result<(), Finding> {
         let decode = |bytes| {
             codec::<A>().decode(bytes).map(|(_, command)| command).map_err(|reason| Finding {
@@ -273,7 +273,7 @@ impl<Old: Comparable, A: Comparable> Pair<'_, Old, A> {
         }
         let (intended, actual) = (effect(own)?, effect(converted)?);
         for _ in 0..REPEATS {
-            // A command whose effect varies proves nothing here. The run reports it when the nodes apply it.
+            // Ignore nondeterministic commands here. They are reported when the nodes apply them.
             if intended == actual || effect(own)? != intended {
                 return Ok(());
             }

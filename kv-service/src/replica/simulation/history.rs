@@ -1,8 +1,8 @@
 //! The simulation's reference model: the expected replies and states of one `Application` type (a *program*) in one
 //! run.
 //!
-//! A history applies each command to a state of its own, which no snapshot ever replaces. Each node that runs the
-//! program must get the same reply and the same state.
+//! A `History` applies every command to its own copy of the state, and never restores from a snapshot. Every node running
+//! the program must produce the same replies and states.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -64,7 +64,7 @@ impl Finding {
     }
 }
 
-/// The bounds that the comparisons and their descriptions need.
+/// An application whose states and replies can be compared and printed.
 pub(super) trait Comparable:
     Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq
 {
@@ -72,7 +72,7 @@ pub(super) trait Comparable:
 
 impl<A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq> Comparable for A {}
 
-/// A committed command, with the bytes that a real log has.
+/// A committed command, encoded as in a real log.
 #[derive(Clone)]
 pub(super) struct Entry {
     pub(super) bytes: Arc<[u8]>,
@@ -97,7 +97,7 @@ impl<A: Comparable> History<A> {
         Self { initial: (subject.initial)(), subject, log: Vec::new() }
     }
 
-    /// Creates the state of a starting node.
+    /// Creates a node's initial state.
     pub(super) fn start(&self) -> A {
         (self.subject.initial)()
     }
@@ -107,12 +107,12 @@ impl<A: Comparable> History<A> {
         self.state_at(self.log.len())
     }
 
-    /// The state that contains `position` commands.
+    /// The state after the first `position` commands.
     pub(super) fn state_at(&self, position: usize) -> &A {
         position.checked_sub(1).map_or(&self.initial, |last| &self.log[last].state)
     }
 
-    /// Generates a command, and returns it with its entry in the version of the program.
+    /// Generates a command, and returns it with its log entry encoded at `A::VERSION`.
     pub(super) fn generate(&self, dice: &mut Dice) -> Result<(A::Command, Vec<u8>), Finding> {
         let command = (self.subject.command)(dice, self.state());
         encode(&command).map_err(|error| Finding {
@@ -170,7 +170,7 @@ impl<A: Comparable> History<A> {
         Err(Finding { cause: Cause::Invariant, description })
     }
 
-    /// Applies the command at `position` to `state`. Describes the difference to the expected results, if any.
+    /// Applies the command at `position` to `state`, and describes any deviation from the expected results.
     fn compare(&self, state: &mut A, position: usize) -> Result<Option<String>, Finding> {
         let step = &self.log[position];
         let reply = apply_entry(state, &step.entry)?;
@@ -185,7 +185,7 @@ impl<A: Comparable> History<A> {
         )))
     }
 
-    /// Applies the command at `position` to the state of a node, and finds the cause of a difference.
+    /// Applies the command at `position` to a node's state. Attributes any mismatch to nondeterminism or a bad snapshot.
     pub(super) fn follow(&self, state: &mut A, position: usize, is_restored: bool) -> Result<(), Finding> {
         let Some(difference) = self.compare(state, position)? else { return Ok(()) };
         if !is_restored {
@@ -195,7 +195,7 @@ impl<A: Comparable> History<A> {
         Err(wrong_snapshot(&format!("after one of them has loaded a snapshot, {difference}")))
     }
 
-    /// Applies the first `length` commands to a new state.
+    /// Replays the first `length` commands from the initial state, and checks that the results match.
     pub(super) fn repeat(&self, length: usize) -> Result<(), Finding> {
         let mut state = self.start();
         (0..length).try_for_each(|position| {
@@ -203,7 +203,7 @@ impl<A: Comparable> History<A> {
         })
     }
 
-    /// Checks that the program alone is correct up to the newest state.
+    /// Checks this program in isolation: replay must be deterministic, and the latest state must survive a snapshot.
     pub(super) fn check_alone(&self) -> Result<(), Finding> {
         (0..REPEATS).try_for_each(|_| self.repeat(self.log.len()))?;
         self.checked_snapshot(self.state(), A::VERSION).map(drop)
@@ -211,8 +211,8 @@ impl<A: Comparable> History<A> {
 
     /// Writes a snapshot, and checks that this program loads the same state from it.
     pub(super) fn checked_snapshot(&self, state: &A, version: u32) -> Result<Vec<u8>, Finding> {
-        let bytes =
-            save(state, version).map_err(|error| wrong_snapshot(&format!("postcard fails: {error}")))?;
+        let bytes = save(state, version)
+            .map_err(|error| wrong_snapshot(&format!("postcard serialization failed: {error}")))?;
         let loaded = self.load(&bytes).map_err(|error| wrong_snapshot(&error))?;
         if loaded != *state {
             let (saved, loaded) = (shown(state), shown(&loaded));
@@ -258,7 +258,7 @@ fn apply_entry<A: Comparable>(state: &mut A, entry: &Entry) -> Result<A::Reply, 
         .or_else(|text| Err(panic_in_apply(&format!("entry {}", entry.index), &read::<A>(entry)?.1, &text)))
 }
 
-/// The error is the text of a panic.
+/// Applies a command, returning the panic message as an error if it panics.
 pub(super) fn apply<A: Application>(
     state: &mut A,
     version: u32,
@@ -270,8 +270,8 @@ pub(super) fn apply<A: Application>(
 
 pub(super) fn panic_in_apply(place: &str, command: &impl Debug, text: &str) -> Finding {
     let description = format!(
-        "the application panics in {place} (command: {}): {text}\nSuch a command would stop every replica, also after a \
-         restart. Return a reply that refuses the command",
+        "the application panics in {place} (command: {}): {text}\nSuch a command would stop every replica, even after a \
+         restart. Return an error reply instead",
         shown(command)
     );
     Finding { cause: Cause::Panic, description }

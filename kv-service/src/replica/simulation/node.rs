@@ -13,16 +13,16 @@ use raft_core::state_machine::{ApplyError, StateMachine};
 use raft_core::testing::cluster::{self, Command, REFUSED, Request, Service, Started, View};
 use raft_core::types::LogIndex;
 
-/// What the nodes of one run share.
+/// The command generator and application factory shared by all nodes in a run.
 pub(super) trait Observer: Send + Sync {
     /// Generates a command, and returns its number.
     fn generate(&self) -> u64;
 
-    /// Starts the application of a new process.
+    /// Creates the application instance for a newly started process.
     fn start(self: Arc<Self>) -> Box<dyn Process>;
 }
 
-/// The application in one process. `position` is the number of commands that its state contains.
+/// The application instance in one simulated process. `position` is the number of commands applied so far.
 pub(super) trait Process: Send {
     fn apply(&mut self, position: usize, command: usize, index: LogIndex) -> Result<(), ApplyError>;
     fn freeze(&self, position: usize);
@@ -36,7 +36,7 @@ impl Nodes {
         Self(observer)
     }
 
-    /// Nodes that exchange the same bytes as those of a checked run, but run no application.
+    /// Creates nodes that produce the same traffic as `checked_by`, without running the application.
     pub(super) fn unchecked() -> Self {
         Self(Arc::new(Unchecked::default()))
     }
@@ -51,7 +51,7 @@ impl fmt::Debug for Nodes {
 impl cluster::Application for Nodes {
     fn start(&self) -> Started {
         let machine = Machine { process: Arc::clone(&self.0).start(), position: 0 };
-        // Each proposal is a new command, so the simulator's own check for repeated commands does not apply.
+        // Report `REFUSED` to bypass the simulator's duplicate check, since every proposal here is a new command.
         Started::new(machine, |()| REFUSED, Box::new(Self(Arc::clone(&self.0))))
     }
 }
@@ -91,7 +91,7 @@ impl StateMachine for Machine {
         Ok(())
     }
 
-    /// New members of an application with a later version start from a snapshot.
+    /// Reports a version above 1, so that new members start from a snapshot.
     fn application_version(&self) -> u32 {
         2
     }

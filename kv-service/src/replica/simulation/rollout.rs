@@ -2,13 +2,13 @@
 
 use raft_core::testing::dice::Dice;
 
-/// The stream of random numbers for the upgrade, which the simulator does not use.
+/// RNG stream id for the upgrade schedule, distinct from the simulator's streams.
 const STREAM: u64 = 0xC0DF << 32;
 
-/// The limits for the number of commands before the first replacement. Each run chooses one.
+/// Upper bounds on the number of commands before the first node upgrades. Each run picks one at random.
 const OLD_COMMANDS: [u64; 4] = [10, 40, 120, 600];
 
-/// The limit for the number of commands between two steps.
+/// The maximum number of commands between rollout steps.
 const PAUSE: u64 = 12;
 
 /// For this many commands after the version is raised, a proposal can still carry the old version.
@@ -26,9 +26,9 @@ pub(super) struct Rollout {
     due: usize,
     has_begun: bool,
     returns_left: u64,
-    /// The programs of the nodes that are down.
+    /// The program that each stopped node was running.
     stopped: Vec<Program>,
-    /// The number of applied commands when the version rose.
+    /// The number of commands applied when the version was raised.
     risen_at: Option<usize>,
 }
 
@@ -44,13 +44,13 @@ impl Rollout {
         self.risen_at.is_some()
     }
 
-    /// Whether the cluster had the old version when it had applied `position` commands.
+    /// Whether the cluster was still at the old version after `position` commands.
     pub(super) fn is_old_at(&self, position: usize) -> bool {
         self.risen_at.is_none_or(|risen_at| position <= risen_at)
     }
 
-    /// Returns the program of a starting process. The simulator does not tell which node starts, so the process gets
-    /// the program of any node that is down.
+    /// Chooses the program for a starting process. The simulator does not say which node is restarting, so during the
+    /// rollout this picks the program of a random stopped node.
     pub(super) fn start(&mut self) -> Program {
         match (self.has_begun, self.has_risen()) {
             (false, _) => Program::Old,
@@ -67,18 +67,18 @@ impl Rollout {
         }
     }
 
-    /// Whether the next proposal was encoded before the version was raised.
+    /// Randomly decides whether the next proposal still uses the old version, just after the version was raised.
     pub(super) fn is_late(&mut self, applied: usize) -> bool {
         self.risen_at.is_some_and(|risen_at| applied < risen_at + LATE_COMMANDS) && self.dice.chance(250)
     }
 
-    /// Whether a node writes a snapshot before it changes its program.
+    /// Randomly decides whether a node takes a snapshot before switching programs.
     pub(super) const fn takes_snapshot(&mut self) -> bool {
         self.dice.chance(500)
     }
 
-    /// Takes the next step if it is due. Returns the process that changes its program, and the program that it gets.
-    /// The last step raises the version.
+    /// Advances the rollout if a step is due, and returns the process to switch and its target program. The final step
+    /// raises the version instead.
     pub(super) fn step(
         &mut self,
         applied: usize,

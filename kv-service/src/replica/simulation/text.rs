@@ -21,12 +21,12 @@ pub(super) fn name(value: &impl Debug) -> String {
     format!("{value:?}").chars().take_while(|letter| letter.is_alphanumeric() || *letter == '_').collect()
 }
 
-/// The text without the name of the type, and with sorted fields, maps and sets. Lists and tuples keep their order.
+/// Returns the `Debug` output with the type name removed, and fields, maps and sets sorted. Lists and tuples keep order.
 pub(super) fn sorted<T: Debug>(value: &T) -> String {
     let text = format!("{value:#?}");
     let own = type_name::<T>().split('<').next().and_then(|path| path.rsplit("::").next());
     let text = own.and_then(|own| text.strip_prefix(own)).unwrap_or(&text);
-    // For each open bracket: the text up to it, and the items before that text.
+    // `open` is a stack with one element per unclosed bracket: its opening line and the preceding sibling items.
     let (mut open, mut items) = (Vec::<(String, Vec<String>)>::new(), Vec::new());
     for line in text.lines().map(str::trim) {
         let mut item = line.to_owned();

@@ -14,15 +14,15 @@ use super::witness::OldProgram;
 use super::{Dice, Failure, Report, Simulation, Transition};
 use crate::replica::Application;
 
-/// A test of the upgrade from the program `Old` to the program `A`. [`Simulation::upgrade_from`] creates it.
+/// Tests a rolling upgrade from application `Old` to `A`. Created by [`Simulation::upgrade_from`].
 ///
-/// Each run starts with the old program on all nodes, and replaces it on one node after the other, during the usual
-/// faults. Some nodes roll back to the old program. When all nodes have the new one, the version rises, and the run
-/// continues with the commands of the new program.
+/// Each run starts all nodes on the old program (`Old`), then upgrades them one at a time while injecting faults. Some
+/// nodes roll back along the way. Once all nodes run the new program (`A`), the cluster's version is raised, and the run
+/// continues with new-version commands.
 ///
-/// Until the version is raised, both programs apply each command, and each one must load its own state from the
-/// snapshot of the other. The simulation sees only the commands that the generators produce. So they must cover each
-/// variant and each rule, and give different values to different fields.
+/// Until then, both programs apply every command, and loading the other program's snapshot must reproduce each one's
+/// state. Only generated commands are tested, so the generators should cover every variant and every branch of `apply`,
+/// and use distinct values for different fields.
 #[must_use = "call `run`"]
 #[non_exhaustive]
 pub struct Upgrade<Old: Application, A: Application> {
@@ -52,8 +52,8 @@ where
     Old: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq,
     A: Application<Command: Debug, Reply: Debug + PartialEq> + Debug + PartialEq,
 {
-    /// Sets the condition for the replies of the old and the new program to one command of the old version. By
-    /// default, replies of the same type must be equal, and replies of different types are not compared.
+    /// Sets how the two programs' replies to an old-version command are compared. By default, replies of the same type
+    /// must be equal, and replies of different types are not compared.
     pub fn replies(mut self, agree: impl Fn(&Old::Reply, &A::Reply) -> bool + Send + Sync + 'static) -> Self {
         self.old.replies = Arc::new(agree);
         self
@@ -64,12 +64,12 @@ where
         Self { new: self.new.seeds(seeds), ..self }
     }
 
-    /// Adds a condition for the state of the new program. It must also hold after commands of the old version.
+    /// Adds an invariant on the new program's state. It must also hold after old-version commands.
     pub fn invariant(self, name: &str, holds: impl Fn(&A) -> bool + Send + Sync + 'static) -> Self {
         Self { new: self.new.invariant(name, holds), ..self }
     }
 
-    /// Adds a condition for each command that the new program applies. [`Transition::version`] tells its version.
+    /// Adds a condition checked for every command that the new program applies, at any [`Transition::version`].
     pub fn transition(
         self,
         name: &str,

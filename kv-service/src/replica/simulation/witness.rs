@@ -1,8 +1,8 @@
 //! The test oracle of a simulation run. The *witness* holds the real commands, snapshots and states of all nodes, and
 //! checks every step against the reference model in `history`.
 //!
-//! In an upgrade, it also switches nodes between the old and the new application. The incoming one loads the node's
-//! snapshot and replays the log, as at startup. The Raft node keeps running, so a run depends only on its seed.
+//! In an upgrade, it also switches nodes between the old and the new application. After a switch, the application loads
+//! the node's snapshot and replays the log. The Raft node keeps running, so a run depends only on its seed.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,16 +19,16 @@ use super::node::{Observer, Process};
 use super::rollout::{Program, Rollout};
 use crate::replica::application::Application;
 
-/// The stream of random numbers for commands, which the simulator does not use.
+/// RNG stream id for generating commands, distinct from the simulator's streams.
 const STREAM: u64 = 0xC0DE << 32;
 
-/// The program with which the nodes of an upgrade start.
+/// The application that nodes run before the upgrade.
 pub(super) struct OldProgram<Old: Application, A: Application> {
     pub(super) subject: Arc<Subject<Old>>,
     pub(super) replies: Replies<Old, A>,
 }
 
-/// Without an upgrade, `A` is the only program, and `Old` has no use.
+/// The oracle for one run. `Old` is unused unless the run tests an upgrade.
 pub(super) struct Witness<Old: Application, A: Application> {
     record: Mutex<Record<Old, A>>,
     started: AtomicU64,
@@ -36,20 +36,20 @@ pub(super) struct Witness<Old: Application, A: Application> {
 
 struct Record<Old: Application, A: Application> {
     dice: Dice,
-    /// The entries of the commands, by their numbers.
+    /// Encoded commands, indexed by command number.
     commands: Vec<Arc<[u8]>>,
     new: History<A>,
     upgrade: Option<Upgrading<Old, A>>,
-    /// The snapshots and the programs that have written them, by the number of commands that they contain.
+    /// Each snapshot and the program that wrote it, keyed by the number of commands it covers.
     snapshots: BTreeMap<usize, (Vec<u8>, Program)>,
-    /// The running processes, by their numbers.
+    /// The running processes, keyed by id.
     nodes: BTreeMap<u64, Node<Old, A>>,
     report: Report,
     finding: Option<Finding>,
 }
 
 struct Upgrading<Old: Application, A: Application> {
-    /// Ends when the version is raised.
+    /// The old program's reference model. No longer updated once the version is raised.
     old: History<Old>,
     replies: Replies<Old, A>,
     rollout: Rollout,
@@ -58,9 +58,9 @@ struct Upgrading<Old: Application, A: Application> {
 /// The application in one simulated process.
 struct Node<Old, A> {
     state: State<Old, A>,
-    /// The number of commands that the state contains.
+    /// The number of commands applied.
     position: usize,
-    /// The position of the snapshot that the process has written or loaded last.
+    /// The position of the most recent snapshot written or loaded.
     snapshot: Option<usize>,
     is_restored: bool,
 }
@@ -87,7 +87,7 @@ impl<Old: Comparable, A: Comparable> Upgrading<Old, A> {
 
 impl<Old: Application, A: Application> Witness<Old, A> {
     fn record(&self) -> MutexGuard<'_, Record<Old, A>> {
-        // A panic ends the run. Afterwards, the processes only end, and only `finding` is read.
+        // Ignore poisoning: a panic ends the run, after which the lock is taken only for cleanup and to read `finding`.
         self.record.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -133,7 +133,7 @@ impl<Old: Comparable, A: Comparable> Witness<Old, A> {
         record.new.repeat(record.new.log.len())
     }
 
-    /// Runs a check. The first finding halts each node that applies another command.
+    /// Runs a check unless one has already failed. The first failure is kept, and halts each node at its next command.
     fn check(
         &self,
         check: impl FnOnce(&mut Record<Old, A>) -> Result<(), Finding>,
@@ -154,7 +154,7 @@ impl<Old: Comparable, A: Comparable> Record<Old, A> {
     fn generate(&mut self) -> Result<Vec<u8>, Finding> {
         if let Some(upgrade) = &mut self.upgrade {
             if !upgrade.rollout.has_risen() {
-                // Each proposal checks a command of both programs, so that a short upgrade checks enough of them.
+                // Check a command from each program on every proposal, so that short upgrades still get good coverage.
                 let pair = upgrade.pair(&self.new);
                 let (old, new) = (pair.old_command(&mut self.dice)?, pair.new_command(&mut self.dice)?);
                 let proposer = self.nodes.values().nth(self.dice.place(self.nodes.len()));
@@ -167,7 +167,7 @@ impl<Old: Comparable, A: Comparable> Record<Old, A> {
         Ok(self.new.generate(&mut self.dice)?.1)
     }
 
-    /// Applies a command that no node has applied yet to the histories.
+    /// Adds a newly committed command to the reference models.
     fn extend(&mut self, entry: Entry) -> Result<(), Finding> {
         let position = self.new.log.len();
         self.new.extend(entry.clone())?;

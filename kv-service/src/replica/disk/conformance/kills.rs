@@ -1,8 +1,8 @@
-//! Kills an application in the middle of its work.
+//! Crash testing: kills the application during `apply` or `restore`.
 //!
-//! No callback can observe the gap between two of the application's transactions, so a real process must die there. The
-//! child process runs the calling test again. Its earlier calls of `check` return the parent's results at once, and the
-//! current call performs the job until a timer kills the process.
+//! There is no hook between two application transactions, so testing a crash there requires killing a real process. A
+//! child process reruns the calling test. In the child, calls to `check` that the parent has completed just return the
+//! parent's results, and the current call runs a `Job` until a timer kills the process.
 
 use std::cell::RefCell;
 use std::io::{self, Write};
@@ -20,10 +20,10 @@ use super::workload::{ENTRIES, Log, restore};
 use super::{Checked, Rule};
 use crate::replica::disk::DiskApplication;
 
-/// Gives a child process the path of its job file.
+/// Environment variable that passes the job file's path to the child.
 const JOB_VARIABLE: &str = "KV_CONFORMANCE_JOB";
 
-/// The child times this many steps, and is killed within the same time again.
+/// The child measures how long this many steps take, then kills itself after a random fraction of that time.
 const TIMED_STEPS: usize = 4;
 
 thread_local! {
@@ -35,7 +35,7 @@ thread_local! {
 pub(super) enum Work {
     /// Applies the log entry by entry.
     Apply(Log),
-    /// Restores these snapshots in turn.
+    /// Restores the two snapshots alternately.
     Restore([Vec<u8>; 2]),
 }
 
@@ -86,7 +86,7 @@ fn as_child<A: DiskApplication>(
         }
     }
     kill_process(getpid(), Signal::KILL)?;
-    Err("the process has survived SIGKILL".into())
+    Err("the process survived SIGKILL".into())
 }
 
 /// Performs the work on a new database in `dir`, in a process that is killed at a random point.

@@ -19,10 +19,10 @@ use crate::replica::disk::DiskApplication;
 const EARLY: usize = ENTRIES / 3;
 const LATE: usize = 2 * ENTRIES / 3;
 
-/// The number of kills for each kind of work. A gap that takes a tenth of the time is missed in 1 of 70 checks.
+/// Kills per workload. The chance of missing a crash window that spans 10% of the run time is about 1 in 70.
 const KILLS: usize = 40;
 
-/// The number of characters of a value that a message shows.
+/// Values in failure messages are truncated to this length.
 const MAX_SHOWN_CHARS: usize = 400;
 
 struct Suite<'a, A: DiskApplication, S> {
@@ -31,7 +31,7 @@ struct Suite<'a, A: DiskApplication, S> {
     log: Log,
     /// The reference run's contents after each entry, starting with the new database.
     states: Vec<S>,
-    /// Its replies to each entry.
+    /// The reference run's replies to each entry.
     replies: Vec<Vec<A::Reply>>,
     root: PathBuf,
     directories: Cell<usize>,
@@ -121,7 +121,7 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
             let mut application = self.create_at(&dir, EARLY)?;
             let situation = format!("after entries {} to {through} were applied at entry {EARLY}", after + 1);
             _ = catch_unwind(AssertUnwindSafe(|| self.log.apply(&mut application, after, through)));
-            // An error or a panic stops the replica, so only the reopened database counts.
+            // An error or panic would stop a real replica, so reopen the database before checking it.
             drop(application);
             let application = self.reopen(Rule::RepeatedBatch, &situation, &dir)?;
             if self.verify(Rule::RepeatedBatch, &situation, &application)? > EARLY {
@@ -150,24 +150,24 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         Ok(())
     }
 
-    /// A backup can overlap a snapshot, and the leader's snapshot can arrive during both.
+    /// Writes and restores with two views open, as when the leader's snapshot arrives during a backup and a snapshot.
     fn snapshots_beside_writes(&self, late: &[u8]) -> Checked {
         let rule = Rule::SnapshotIsolation;
         let mut application = self.create_at(&self.new_dir()?, EARLY)?;
         let first = rule.requires("`freeze`", application.freeze())?;
         let (first, second) = beside_view(first, || {
-            self.advance(rule, "beside a view", &mut application, EARLY + 5)?;
+            self.advance(rule, "with a view open", &mut application, EARLY + 5)?;
             rule.requires("a second `freeze`", application.freeze())
         })?;
         let (views, ()) = beside_view([(first, EARLY), (second, EARLY + 5)], || {
-            rule.requires("`restore` beside a view", restore(&mut application, late))?;
-            self.advance(rule, "beside a view", &mut application, ENTRIES)
+            rule.requires("`restore` with a view open", restore(&mut application, late))?;
+            self.advance(rule, "with a view open", &mut application, ENTRIES)
         })?;
         for (view, index) in views {
             let snapshot = rule.requires("writing a view after later writes", export::<A>(view, index))?;
             let mut copy = self.create_at(&self.new_dir()?, 0)?;
             rule.requires("restoring that view", restore(&mut copy, &snapshot[..]))?;
-            self.verify(rule, "in a view that was written late", &copy)?;
+            self.verify(rule, "in a view exported after later writes", &copy)?;
         }
         Ok(())
     }
@@ -186,7 +186,7 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         self.advance(Rule::Restore, "after a restore", &mut restored, LATE)?;
         let view = rule.requires("`freeze_canonical`", restored.freeze_canonical())?;
         let (view, ()) = beside_view(view, || {
-            self.advance(Rule::SnapshotIsolation, "beside a canonical view", &mut restored, ENTRIES)
+            self.advance(Rule::SnapshotIsolation, "with a canonical view open", &mut restored, ENTRIES)
         })?;
         if digest::<A>(view, LATE)? != expected {
             return Err(
@@ -250,7 +250,7 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         Rule::Restore.requires("writing a view", export::<A>(view, index))
     }
 
-    /// Applies the entries through `through` in one batch, and compares the results with the reference.
+    /// Applies all entries up to index `through` in one batch, and compares the results with the reference run.
     fn advance(&self, rule: Rule, situation: &str, application: &mut A, through: usize) -> Checked {
         let after = self.verify(rule, situation, application)?;
         let replies =
@@ -263,7 +263,7 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         self.verify(rule, situation, application).map(drop)
     }
 
-    /// Checks that the contents belong to the stored entry id, and returns its index.
+    /// Checks that the contents match the reference run at the stored entry id, and returns that entry's index.
     fn verify(&self, rule: Rule, situation: &str, application: &A) -> Checked<usize> {
         let applied = rule.requires(&format!("{situation}, `applied`"), application.applied())?;
         let Some(index) = (0..=ENTRIES).find(|index| entry_id(*index) == applied) else {

@@ -19,10 +19,10 @@ use crate::replica::encoding::encode;
 pub(super) const ENTRIES: usize = 120;
 const ENTRIES_PER_TERM: usize = 25;
 
-/// A write that takes this long counts as blocked by a view.
+/// A write that takes this long is assumed to be blocked by an open view.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The encoded command of each entry. A term begins with an entry that has none.
+/// Each entry's encoded command, or `None` for the no-op entry that starts a term.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Log(Vec<Option<Vec<u8>>>);
 
@@ -42,7 +42,7 @@ impl Log {
         Ok(Self(entries))
     }
 
-    /// Applies the entries after `after` through `through` as one batch.
+    /// Applies entries `after + 1..=through` as one batch.
     pub(super) fn apply<A: DiskApplication>(
         &self,
         application: &mut A,
@@ -72,7 +72,7 @@ pub(super) fn expect_entry(application: &impl DiskApplication, expected: EntryId
     Ok(())
 }
 
-/// Runs `work` while another thread holds `view`. If the work hangs, that thread drops the view to release it.
+/// Runs `work` while another thread holds `view`. If `work` hangs, that thread drops the view to unblock it.
 pub(super) fn beside_view<V: Send + 'static, T>(
     view: V,
     work: impl FnOnce() -> Checked<T>,
