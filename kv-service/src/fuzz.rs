@@ -1,16 +1,17 @@
-//! The targets of `cargo xtask fuzz`. Each is a constant of [`Target`], in a module `fuzz` beside its private parser.
+//! Targets for `cargo xtask fuzz`. Each is an associated constant of [`Target`], defined in a `fuzz` module next to the
+//! private parser that it tests.
 //!
 //! No input causes a DNS query, a connection, or a write outside the temporary directory.
 
-/// The checks of one parser.
+/// A fuzz target for one parser.
 pub struct Target {
-    /// Panics if it finds a bug. Returns whether the parser has accepted the input.
+    /// Runs one input and returns whether the parser accepted it. Panics if it finds a bug.
     pub check: fn(&[u8]) -> bool,
-    /// The inputs from which the fuzzer starts. The parser accepts each of them.
+    /// The seed corpus. Every seed is a valid input.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
-/// Separates the parts of an input. Unlike a length, it stays correct when the fuzzer inserts bytes.
+/// Delimiter for multi-part inputs. Unlike a length prefix, it stays valid when the fuzzer inserts bytes.
 pub(crate) const SEPARATOR: &[u8] = b"\xfe|\xfd";
 
 pub(crate) fn parts(mut input: &[u8]) -> Vec<&[u8]> {

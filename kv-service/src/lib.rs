@@ -65,7 +65,7 @@ pub use tools::{inspect, recover};
 
 #[cfg(feature = "server")]
 pub mod embedded {
-    //! Runs a node of the key-value store inside a program, for example in a test. See [`Node`].
+    //! Runs a key-value store node in-process, for example in a test. See [`Node`].
 
     pub use crate::daemon::embedded::Node;
 }
@@ -82,11 +82,10 @@ pub mod logging {
 /// The newest cluster version that this release supports. The cluster version determines which commands the log may
 /// contain. A cluster runs at the newest version that all its members support.
 ///
-/// In version 2, a compaction keeps the changes of its own revision, and a write returns all of its
-/// results or changes nothing. Version 3 adds wide transactions, the order of the changes in a revision, alarms,
-/// and the password hashes of etcd. In version 4, `kvd etcd` saves snapshots in etcd's format. In version 5, the
-/// entries of a cluster with a continuous backup carry timestamps, and that backup has format 2. Authentication then
-/// also works while `root` has no password.
+/// In version 2, compaction keeps the changes made at the compaction revision, and a write either returns all its results
+/// or has no effect. Version 3 adds transactions with higher size limits, ordering of changes within a revision, alarms,
+/// and etcd password hashes. In version 4, `kvd etcd` saves snapshots in etcd's format. In version 5, continuous backup
+/// uses format 2 and adds timestamps to log entries, and authentication works even if `root` has no password.
 ///
 /// A cluster of [`replica`]s stays at version 3 while its application has version 1.
 pub const CLUSTER_VERSION: u32 = 5;

@@ -17,11 +17,11 @@ use crate::node::layout::{self, Contents};
 use crate::takeover;
 use crate::takeover::preflight::{Objection, Preflight};
 
-/// Checks whether a node with these settings could take over the data of etcd, which may still run. Returns a line for the
-/// operator, or `None` if there is no such data.
+/// Checks whether a node with these settings could take over etcd's data. etcd may still be running. Returns a message
+/// for the operator, or `None` if there is no etcd data.
 ///
 /// # Errors
-/// The takeover would be refused.
+/// Fails if the takeover would be refused.
 pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, String> {
     if !config.startup.etcd_folder || Contents::of(&config.dir) != Contents::Etcd {
         return Ok(None);
@@ -29,7 +29,7 @@ pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, Stri
     let dir = config.dir.display();
     match takeover::preview(&config.takeover()) {
         Ok(()) => Ok(Some(format!(
-            "{dir}: this member passes the checks for a takeover that can run without credentials. Add --preflight to \
+            "{dir}: this member passes the checks for a takeover (skipping any that need credentials). Add --preflight to \
              also check the WAL replay, and that the other members are reachable and have the same data"
         ))),
         Err(Objection::NotReady(reason)) => Err(reason),
@@ -40,7 +40,7 @@ pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, Stri
     }
 }
 
-/// Makes a dry run of the takeover by a node with these settings.
+/// Performs a dry run of the takeover with these settings.
 pub(crate) fn preflight(config: &NodeConfig, progress: &dyn Fn(&str)) -> Result<(), Objection> {
     let dir = &config.dir;
     match Contents::of(dir) {
@@ -88,7 +88,7 @@ pub(super) fn correct_schemes(plan: &mut Plan, config: &NodeConfig) {
     }
 }
 
-/// Takes over the data of etcd, or gives a new directory its layout. Answers probes meanwhile.
+/// Takes over etcd's data, answering health probes meanwhile, or sets up the layout of a new directory.
 pub(super) async fn prepare(
     config: &NodeConfig,
     ports: &mut Ports,

@@ -16,7 +16,7 @@ use crate::service::Service;
 /// How often to check whether the members' addresses now belong to another cluster.
 const MISMATCH_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Logs the sockets that answer before the node has a cluster.
+/// Logs the peer and metrics sockets, which are served even before the node joins a cluster.
 pub(super) fn listening(sockets: &[Socket]) {
     for socket in sockets {
         match socket.port {
@@ -31,9 +31,9 @@ pub(super) fn listening(sockets: &[Socket]) {
 
 /// Waits until the node has caught up with a leader.
 ///
-/// The startup script of Bitnami's image runs a node until a log line shows whether it is still a member, and deletes
-/// its data if not. Such lines must therefore never be a guess. `service::members` and `service::removal` log the other
-/// two.
+/// Bitnami's startup script runs a node until the log shows whether it is still a member, and deletes its data if not, so
+/// these lines must only be logged when certain. The script also matches one line each from `service::members` and
+/// `service::removal`.
 pub(super) async fn until_ready(service: &Arc<Service>, sockets: &[Socket]) {
     let caught_up = async {
         while service.parts().node.read(Consistency::Linearizable, |_| ()).await.is_err() {
@@ -82,7 +82,7 @@ fn addresses_of_others(service: &Service) -> Vec<String> {
     others.map(|member| member.peer_address.clone()).collect()
 }
 
-/// Logs that the node serves, and the sockets for its clients.
+/// Logs that the node is ready, and lists its client sockets.
 fn ready(sockets: &[Socket]) {
     tracing::info!("ready to serve client requests");
     for socket in sockets.iter().filter(|socket| socket.port == "client") {

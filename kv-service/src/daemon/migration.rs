@@ -1,7 +1,7 @@
 //! Migrates a data directory to the current on-disk format.
 //!
-//! The migration rewrites no data, because the store reads the entries and the snapshots of format 0.
-//! Snapshots and the compaction of the log replace them over time. See ADR 0019.
+//! No data is rewritten, because the store can still read format 0 entries and snapshots. New snapshots and log
+//! compaction replace them over time. See ADR 0019.
 //!
 //! Invariant (origin first): the marker file for format 0 is durable before the marker for the current format is
 //! written. After a crash in between, the next startup therefore still knows that the data began in format 0.
@@ -16,13 +16,13 @@ use crate::node::data_dir::format::FORMAT_AT_START;
 use crate::node::data_dir::{DataDirectory, FolderError, LOG, SNAPSHOTS};
 use crate::store::format_0;
 
-/// The oldest peer protocol whose releases all read both format 0 and the current format.
+/// The oldest peer protocol version that guarantees support for both format 0 and the current format.
 const READS_BOTH_FORMATS: u16 = 2;
 
 /// The format of a data directory, as found at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Migration {
-    /// Whether the data of the cluster began in format 0.
+    /// Whether the cluster's data was originally written in format 0.
     has_format_0: bool,
     /// Whether the directory has the marker for the current format.
     is_complete: bool,
@@ -52,8 +52,8 @@ impl Migration {
         directory.add_format(FORMAT_AT_START)
     }
 
-    /// The options of the transport. A log with entries of both formats would stop an older release, so the node does
-    /// not connect to those releases.
+    /// Returns transport options that reject older releases if the log may mix both formats, because they would halt on
+    /// it.
     pub(super) fn transport(self) -> raft_net::ExtraOptions {
         let mut options = raft_net::ExtraOptions::default();
         if self.has_format_0 {

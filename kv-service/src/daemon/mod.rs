@@ -95,7 +95,7 @@ pub(crate) fn run_node(mut config: NodeConfig) -> Result<(), RunError> {
             }
             Daemon::start(&Os, config, ports, metrics, workers).await
         };
-        // A new node can wait for its peers indefinitely.
+        // Handle signals during startup too, because a new node can wait for its peers indefinitely.
         let daemon = tokio::select! {
             started = start => started?,
             signal = signals.next() => {
@@ -150,7 +150,7 @@ pub(crate) struct Daemon<F: Fs = StdFs> {
     background: Pin<Box<dyn Future<Output = Ended> + Send>>,
     peers: calls::Server,
     archiver: Option<Archiver>,
-    /// Holds the lock of the data directory. This field is the last one, so it is dropped after all others.
+    /// Holds the data directory lock. Declared last so that it is dropped last.
     directory: DataDirectory<F>,
 }
 
@@ -172,7 +172,7 @@ fn new_journal(host: &impl BackupHost, config: &NodeConfig) -> Journal {
     Journal::new(clock).limited_to(Limit::fit(config.memory.limit, MAX_JOURNAL_BYTES, 8))
 }
 
-/// Starts memory monitoring, which must already run while the store loads.
+/// Starts memory monitoring. Call this before loading the store.
 fn start_memory(
     config: &mut NodeConfig,
     data_dir: &Path,
@@ -313,7 +313,8 @@ impl<F: Fs> Daemon<F> {
             ended = &mut self.task => return Err(RunError::of(ended)),
             () = stop => {}
             ended = self.background => {
-                // The node must neither vote nor acknowledge, because other old members may lack the evidence.
+                // Abort at once so that this node stops voting and acknowledging entries: the other members may not know
+                // that their cluster has been superseded.
                 self.task.abort();
                 return Err(RunError::Superseded { reason: ended.record(&self.directory, self.service.parts().profile.words()) });
             }
@@ -322,7 +323,7 @@ impl<F: Fs> Daemon<F> {
             archiver.prepare_stop().await;
         }
         transfer_leadership(&self.node, self.service.parts().election_timeout).await;
-        // Unlike `send`, the method `send_replace` also changes the value if the channel has no receiver.
+        // Unlike `send`, `send_replace` updates the value even if there are no receivers.
         self.stopping.send_replace(true);
         let mut clients = accepting.await.unwrap_or_default();
         clients.drain(DRAIN_TIMEOUT).await;

@@ -1,9 +1,9 @@
 //! Reports the state of the node to systemd, with the protocol of `sd_notify(3)`: each message is
 //! one datagram to the socket in `$NOTIFY_SOCKET`. Without this variable, the node sends nothing.
 //!
-//! systemd restarts a node that does not send `WATCHDOG=1` in time. The node sends this message only after
-//! its consensus loop has answered a status request, so a loop that hangs causes a restart. The loop never
-//! waits for a disk or another node. So a slow disk or a lost majority causes no restart.
+//! systemd restarts a node that does not send `WATCHDOG=1` in time. The node sends it only after the consensus loop has
+//! answered a status request, so a hung loop causes a restart. A slow disk or quorum loss does not, because the loop
+//! never blocks on the disk or on another node.
 
 use std::convert::Infallible;
 use std::env;
@@ -18,8 +18,7 @@ use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, interval};
 
-/// The number of retries of a message, and the pause before each retry. All pauses together are
-/// much shorter than an election timeout.
+/// Retry count and delay for sending a message. The total delay is far below an election timeout.
 const ATTEMPTS: usize = 10;
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -28,11 +27,11 @@ const PAUSE: Duration = Duration::from_millis(5);
 pub(super) enum State {
     /// The node accepts requests. Under `kvd etcd`, it has also caught up with a leader.
     Ready,
-    /// The node has begun to stop.
+    /// The node is shutting down.
     Stopping,
 }
 
-/// The process that has started this node and receives its messages.
+/// The service manager that started this node and receives its notifications.
 #[derive(Debug)]
 pub(super) struct Supervisor {
     /// An unbound socket for sending, and the address of the receiver. `None` if no process expects
@@ -53,7 +52,6 @@ impl Supervisor {
         Self { socket, watchdog: watchdog_interval(time.as_deref(), pid.as_deref()) }
     }
 
-    /// Reports a new state of the node.
     pub(super) fn report(&self, state: State) {
         self.send(match state {
             State::Ready => "READY=1",
@@ -61,8 +59,8 @@ impl Supervisor {
         });
     }
 
-    /// Sends `WATCHDOG=1` at intervals. Before each message, the callback `answers` sends a request
-    /// to the node's loop, waits for the answer, and returns `false` if the node has stopped.
+    /// Sends `WATCHDOG=1` periodically, provided that `answers` returns `true`. That callback should wait for a response
+    /// from the consensus loop, and return `false` if the node has stopped.
     pub(super) async fn run_watchdog(&self, answers: impl AsyncFn() -> bool) -> Infallible {
         let Some(watchdog) = self.watchdog else { return pending().await };
         let mut ticks = interval(watchdog);
@@ -78,7 +76,7 @@ impl Supervisor {
     fn send(&self, message: &str) {
         let Some((socket, receiver)) = &self.socket else { return };
         let mut sent = socket.send_to_addr(message.as_bytes(), receiver);
-        // Retries, because the queue of systemd's socket can be full for a moment after the machine boots.
+        // Retry, because systemd's socket queue can be briefly full just after boot.
         for _ in 0..ATTEMPTS {
             if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
                 std::thread::sleep(PAUSE);
@@ -91,15 +89,14 @@ impl Supervisor {
     }
 }
 
-/// Creates a socket that never blocks the node, and parses the address of the receiver.
+/// Creates a non-blocking socket and parses the receiver's address.
 fn open(name: &OsStr) -> io::Result<(UnixDatagram, SocketAddr)> {
     let socket = UnixDatagram::unbound()?;
     socket.set_nonblocking(true)?;
     Ok((socket, address(name)?))
 }
 
-/// Parses the value of `NOTIFY_SOCKET`. The value is a path, or `@` with the name of an abstract
-/// socket, which has no file.
+/// Parses `NOTIFY_SOCKET`: either a path, or `@` followed by an abstract socket name.
 fn address(name: &OsStr) -> io::Result<SocketAddr> {
     #[cfg(target_os = "linux")]
     if let Some(name) = name.as_bytes().strip_prefix(b"@") {

@@ -6,8 +6,8 @@
 //! 4. Record the directory's format, and complete a pending recovery.
 //! 5. Wait for the store to load.
 //!
-//! Step 4 cannot be undone, so it follows the checks of step 3. If those fail, they have at most repaired the directory
-//! after a crash, or recorded that its cluster was recovered without this node.
+//! Step 4 is irreversible, so it comes after the checks in step 3. The only changes that step 3 can make are crash repair
+//! and a marker recording that the cluster was recovered without this node.
 
 use std::path::{Path, absolute};
 use std::sync::Arc;
@@ -60,7 +60,7 @@ impl<F: Fs> Opening<F> {
     ) -> Result<Self, StartError> {
         let directory = host.lock(data_dir)?;
         if !config.startup.others_are_lost {
-            // Any startup without the flag makes it usable again, even if the inspection fails.
+            // Starting without `--others-are-lost` re-arms that flag, even if `inspect` fails below.
             directory.set_mark(Mark::Overridden, false)?;
         }
         let plan = Plan::new(inspect(&directory, config)?);
@@ -96,7 +96,7 @@ impl<F: Fs> Opening<F> {
 
         migration.complete(&directory)?;
         if plan.load == Load::AfterRecovery {
-            // The recovery needs the files to itself, and writes a new snapshot.
+            // Close and reopen the files: recovery needs exclusive access and writes a new snapshot.
             drop(opened);
             recovery::complete(&directory, log)?;
             opened = directory.open(log, sinks, peers)?;
@@ -139,7 +139,7 @@ fn transport_options(config: &NodeConfig, migration: Migration, network: &Networ
     options
 }
 
-/// Refuses a mistyped directory before it is opened.
+/// Rejects another cluster's data directory (usually a mistyped path) before opening it.
 async fn look_ahead(
     directory: &DataDirectory<impl Fs>,
     config: &NodeConfig,
@@ -165,7 +165,7 @@ async fn look_ahead(
 /// Whether this member's recorded addresses differ from its configured ones.
 fn has_moved(opened: &Opened<impl Fs>, local: &Local, profile: &Profile) -> bool {
     let own = opened.configuration().and_then(|members| members.member(local.node_id));
-    // The log of a new member can end before the entry with its client address.
+    // A new member may not have received the entry that records its client address yet.
     let Some(own) = own.filter(|own| !own.client_address.is_empty()) else { return false };
     if own.peer_address != local.peer_address && profile.is_like_etcd {
         tracing::warn!(

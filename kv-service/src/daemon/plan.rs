@@ -4,13 +4,13 @@
 //! Operators forget to remove `--force-new-cluster` and `--others-are-lost`, and supervisors restart a node that has
 //! failed. Marker files therefore record the flags and the outcome of the previous startup.
 //!
-//! Invariant (forced once): each of these flags takes effect only if the previous startup did not have it. A forgotten
-//! flag thus cannot split a cluster that has grown since, whether it recovered the node or found nothing to do.
+//! Invariant (forced once): each flag takes effect only if it was not set at the previous startup, whether or not that
+//! startup actually recovered the node. A forgotten flag therefore cannot split a cluster that has since grown.
 //!
 //! Invariant (a refusal lasts): a refused recovery stays refused until the node starts without `--force-new-cluster`, or
 //! with `--others-are-lost`. Otherwise, some automatic restart would find the other members unreachable and proceed.
 
-/// A recovery flag, compared with the previous startup.
+/// Whether a recovery flag is set, and whether it was also set at the previous startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flag {
     Absent,

@@ -26,12 +26,12 @@ use crate::node::network::Network;
 pub(crate) struct Ports {
     pub(crate) client: Box<dyn Listener>,
     pub(crate) peer: Box<dyn Listener>,
-    /// The network with which the node connects to other nodes.
+    /// Used for outgoing connections to other nodes.
     pub(crate) network: Network,
 }
 
 impl Ports {
-    /// Also returns the listener for metrics and probes, if the node has one, and the addresses of all sockets.
+    /// Binds all ports. Also returns the metrics listener, if configured, and the addresses of all sockets.
     pub(super) async fn bind(
         plan: Plan,
         socket_mode: Option<u32>,
@@ -63,7 +63,7 @@ impl Ports {
         Ok((ports, Some(listen(&metrics, client_tls.as_ref(), socket_mode, &mut sockets).await?), sockets))
     }
 
-    /// The connector with which a node of this plan reaches the other nodes.
+    /// Builds the connector for dialling peers, without binding any port.
     pub(crate) fn connector(plan: &Plan) -> Result<Arc<dyn Connector>, TlsError> {
         let tls = plan.peer.uses_tls.then(|| load(&plan.peer)).transpose()?;
         Ok(network(plan, tls, None).connector())
@@ -104,7 +104,7 @@ fn warn_of_plain_urls(port: &Port) {
                  change the data: {remedy}"
             );
         } else if port.tls.authority.is_some() {
-            tracing::warn!("the {name} port {address} has no TLS, so local programs need no certificate");
+            tracing::warn!("the {name} port {address} has no TLS, so local processes need no certificate");
         }
     }
 }
@@ -198,7 +198,7 @@ struct Listeners(Vec<Box<dyn Listener>>);
 #[async_trait]
 impl Listener for Listeners {
     async fn accept(&mut self) -> io::Result<Accepted> {
-        // The sockets take turns, so that a busy one does not starve the others.
+        // Rotate the polling order so that a busy socket cannot starve the others.
         self.0.rotate_left(1);
         let mut waiting: Vec<_> = self.0.iter_mut().map(|listener| listener.accept()).collect();
         poll_fn(|context| {

@@ -1,6 +1,6 @@
 //! Loads the store from the newest snapshot in the background, while startup verifies the snapshot and the log.
 //!
-//! The load checks each page's checksum, and leaves the digest of the whole file to that verification.
+//! The loader only checks page checksums. The whole-file digest is checked by the startup verification.
 
 use std::sync::Arc;
 use std::thread;
@@ -26,7 +26,8 @@ pub(super) struct Preload {
 }
 
 impl Preload {
-    /// Returns `None` if there is no snapshot, or if the node is embedded, because only process exit can cancel a load.
+    /// Starts the load. Returns `None` if there is no snapshot or the node is embedded (a load can only be cancelled by
+    /// exiting the process).
     pub(super) fn start(directory: &DataDirectory<impl Fs>, memory: &Memory) -> Option<Self> {
         memory.limit()?;
         let dir = directory.path().join(SNAPSHOTS);

@@ -65,11 +65,11 @@ pub enum RecoverError {
     Write {
         /// The path of the data directory.
         path: PathBuf,
-        /// The error of the log.
+        /// The underlying log error.
         reason: StoreError,
     },
     /// The revision cannot advance this far. Nothing was changed.
-    #[error("the revision would advance by {0} (expected at most 2^62); choose a smaller bump")]
+    #[error("the revision would advance by {0}, but the maximum is 2^62; choose a smaller bump")]
     Bump(u64),
 }
 
@@ -84,7 +84,8 @@ impl RecoverError {
     }
 }
 
-/// Opens the directory, and finds all corrupt entries that no snapshot covers. No peer can repair them after a recovery.
+/// Opens the directory and verifies the whole log, because after a recovery there are no peers to repair it from. Ignores
+/// corrupt entries that a snapshot covers.
 fn open_verified<F: Fs>(
     directory: &DataDirectory<F>,
     log: &LogOptions,
@@ -104,7 +105,7 @@ pub(crate) struct Examined<F: Fs> {
 }
 
 impl<F: Fs> Examined<F> {
-    /// Unless `is_forced`, refuses a node that is the only voter already.
+    /// Opens the directory and plans the recovery. Fails if the node is already the only voter, unless `is_forced`.
     pub(crate) fn of(
         directory: &DataDirectory<F>,
         log: &LogOptions,
@@ -130,7 +131,7 @@ impl<F: Fs> Examined<F> {
         own.map_or(self.report().survivor.role, |member| member.role)
     }
 
-    /// Fails if the cluster works or may work, or if another member was recovered.
+    /// Fails if the cluster may still be working, or if another member was already recovered.
     pub(crate) async fn check_others(
         &self,
         directory: &DataDirectory<F>,

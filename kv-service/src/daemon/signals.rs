@@ -1,5 +1,4 @@
-//! The signals that stop the process. The first signal stops the node, and the second signal ends
-//! the process immediately.
+//! Signal handling: the first signal shuts the node down cleanly, and a second exits immediately.
 
 use std::io;
 use std::process;
@@ -13,14 +12,13 @@ use crate::config::logging::log_queue;
 /// The exit code after a second signal. The immediate exit loses no acknowledged write.
 const EXIT_AT_ONCE: i32 = 1;
 
-/// SIGTERM and SIGINT.
 pub(super) struct Signals {
     terminate: Signal,
     interrupt: Signal,
 }
 
 impl Signals {
-    /// Starts to receive signals. The caller must run in a Tokio runtime.
+    /// Installs the signal handlers. Must be called within a Tokio runtime.
     pub(super) fn new() -> io::Result<Self> {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
@@ -34,8 +32,7 @@ impl Signals {
     }
 }
 
-/// Starts a thread that ends the process at the next signal. The wait for the signal needs its own
-/// thread, because the other threads may wait for a disk that does not respond.
+/// Exits the process on the next signal. Waits on a dedicated thread, because the others may be blocked on a hung disk.
 ///
 /// # Errors
 /// Fails if the operating system cannot create the thread or its runtime.

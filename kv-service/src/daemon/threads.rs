@@ -13,7 +13,7 @@ use crate::tasks::workers::Workers;
 /// The maximum time to wait for background threads after the node has stopped.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A worker looks for new work after this many tasks, so that a request waits behind only a few expensive tasks.
+/// Workers poll for I/O events after this many tasks, so that a new request waits behind only a few expensive ones.
 const TASKS_BETWEEN_CHECKS: u32 = 15;
 
 /// Runs a node. This thread becomes its consensus thread.
@@ -36,7 +36,7 @@ pub(super) fn block_on(
         .map_err(StartError::Runtime)?;
     let shared_thread = config.shares_consensus_thread.then(|| consensus.handle().clone());
     let result = consensus.block_on(node(Workers::new(workers.handle().clone(), shared_thread)));
-    // The workers stop first, because their tasks can have timers of the consensus thread.
+    // Stop the workers first, because their tasks may hold timers that belong to the consensus runtime.
     workers.shutdown_timeout(THREADS_TIMEOUT);
     consensus.shutdown_timeout(THREADS_TIMEOUT);
     result

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-/// During a shortage, the node can close a connection whose bytes wait for its client for a whole interval.
+/// When memory is short, the node may close a connection that has been blocked on its client for this long.
 pub(crate) const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time after that interval in which a connection can show that its client is ready. After a pause of the process,
-/// timers fire before the runtime has learnt which sockets are ready.
+/// Extra time after [`EVICTION_INTERVAL`] for a connection to make progress. It is needed because after a process pause,
+/// timers fire before the runtime has polled the sockets.
 pub(crate) const EVICTION_GRACE_TIME: Duration = Duration::from_millis(20);
 
-/// The maximum lifetime of a connection that a node without memory accepts for operators. It allows a login and a large delete.
+/// Maximum lifetime of an operator connection accepted while out of memory. Long enough to log in and run a large delete.
 pub(crate) const OPERATOR_CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A connection that lacks memory ends those of its own streams that have not read
-/// [`MAX_UNREAD_BYTES`](super::MAX_UNREAD_BYTES) in this time.
+/// When a connection is short of memory, it cancels any stream whose client takes longer than this to read
+/// [`MAX_UNREAD_BYTES`](super::MAX_UNREAD_BYTES).
 pub(crate) const STALLED_STREAM_TIME: Duration = Duration::from_secs(3);

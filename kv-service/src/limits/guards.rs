@@ -21,7 +21,7 @@ pub(crate) const GUARD_REMINDER: Duration = Duration::from_mins(1);
 /// How long the node keeps reporting another cluster after that cluster's last connection attempt.
 pub(crate) const FOREIGN_CALLER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same, for a process that runs from a copy of a member's data directory.
+/// Like [`FOREIGN_CALLER_TIMEOUT`], but for a process running from a copy of a member's data directory.
 pub(crate) const REFUSED_COPY_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long before a certificate expires the node starts warning. The alert rule uses the same threshold.

@@ -1,11 +1,11 @@
-//! The limits of the service and of the client port: the sizes, counts and times that `kvd` chooses.
+//! Size, count and time limits for the service and the client port.
 //!
-//! A constant that a protocol or a format dictates stays with its code. This module imports nothing from the
-//! crate, so a relation to a constant of another module is asserted there. All other relations that the code
-//! relies on are at the end of their section. A test compares docs/sizing.md with these values.
+//! Constants dictated by a protocol or format live with the code that implements it. Required relations between limits
+//! are asserted at the end of each section. This module imports nothing from the crate, so relations to other modules'
+//! constants are asserted in those modules. A test checks docs/sizing.md against these values.
 //!
-//! A bound starts with `MAX_` or `MIN_`. A value that adapts starts with `INITIAL_`, and one that a setting or
-//! a request replaces starts with `DEFAULT_`. The subject follows, and then the unit:
+//! Names consist of a prefix, a subject and a unit. The prefix is `MAX_` or `MIN_` for a bound, `INITIAL_` for an
+//! adaptive value, and `DEFAULT_` for one that a setting or request can override. The units are:
 //!
 //! | ending | meaning |
 //! |---|---|
@@ -18,7 +18,7 @@
 //! | `_SECONDS`, `_MS` | a time that a message carries as a number |
 //! | `_FRAME_LIMITS`, `_PERMITS` | a [`FrameLimits`], a [`PermitLimits`] |
 //!
-//! Other modules import a limit from here, and give it no second name.
+//! Other modules import limits from here and must not alias them.
 
 pub(crate) mod eviction;
 pub(crate) mod guards;
@@ -38,37 +38,37 @@ use raft_net::frame::{FrameLimits, HEADER_BYTES};
 /// The default of `--history-size`.
 pub(crate) const DEFAULT_HISTORY_BYTES: u64 = 256 << 20;
 
-/// The part of the budget that long requests cannot use. The budget is `--request-memory` plus this.
+/// The share of the budget that large requests cannot use. The total budget is `--request-memory` plus this.
 pub(crate) const BUDGET_RESERVE_BYTES: usize = 64 << 20;
 
-/// Each connection gets this much for its calls, and again for its streams, even if the budget is used up.
+/// Memory guaranteed to each connection even if the budget is exhausted: once for its calls and once for its streams.
 pub(crate) const GUARANTEED_CONNECTION_BYTES: usize = 16 << 10;
 
-/// Only connections that hold at most this many bytes can use the last part of the budget.
+/// When the budget is nearly exhausted, only connections holding at most this much can reserve more.
 pub(crate) const MAX_SMALL_CONNECTION_BYTES: usize = 256 << 10;
 
-/// A request that reserves at most this much is short. Long requests leave memory for short ones.
+/// The largest reservation that is considered *short*. Larger requests must leave headroom for short ones.
 pub(crate) const MAX_SHORT_RESERVATION_BYTES: usize = 8 << 10;
 
-/// The memory for the long requests of all clients that have not logged in.
+/// Total memory for large requests from unauthenticated clients.
 pub(crate) const MAX_ANONYMOUS_REQUEST_BYTES: usize = 32 << 20;
 
-/// Under pressure, a longer request reserves its whole length before the node reads on.
+/// Under memory pressure, a request larger than this must reserve its full size before the node reads the rest.
 pub(crate) const MAX_UNRESERVED_REQUEST_BYTES: usize = 64 << 10;
 
-/// The reservation of such a request if its client has announced no length.
+/// The size to reserve for a large request whose length the client did not declare.
 pub(crate) const DEFAULT_EXPECTED_REQUEST_BYTES: usize = 1 << 20;
 
-/// The first pause of a connection or a read that waits for memory.
+/// Initial backoff for a connection or read that is waiting for memory.
 pub(crate) const INITIAL_MEMORY_BACKOFF: Duration = Duration::from_millis(1);
 
-/// The longest pause of a connection that waits for memory.
+/// Maximum backoff for a connection that is waiting for memory.
 pub(crate) const MAX_MEMORY_BACKOFF: Duration = Duration::from_millis(100);
 
 // A short request runs even if the budget is used up.
 const _: () = assert!(GUARANTEED_CONNECTION_BYTES >= MAX_SHORT_RESERVATION_BYTES);
 
-// A frame waits until its whole length is reserved, so a longer one would wait forever.
+// A frame waits until its full size is reserved, so the largest frame must fit or it would wait forever.
 const _: () = assert!(MAX_ANONYMOUS_REQUEST_BYTES >= MAX_REQUEST_FRAME_BYTES);
 
 // --- What the budget charges ---
@@ -79,22 +79,22 @@ pub(crate) const HTTP2_CALL_COST_BYTES: usize = 2 << 10;
 /// The state of a gzip decoder.
 pub(crate) const GZIP_DECODER_COST_BYTES: usize = 80 << 10;
 
-/// The names and the numbers in the JSON text of an event.
+/// Overhead of field names and numbers in a JSON-encoded event.
 pub(crate) const JSON_EVENT_COST_BYTES: usize = 200;
 
 /// Decoded events need about this many times the memory of their records.
 pub(crate) const DECODED_COST_PER_RECORD_BYTE: usize = 3;
 
-/// A longer part of a revision has a single event, which shares the memory of its record.
+/// A chunk of a revision's events can exceed this size only if it is a single event, which shares its record's memory.
 pub(crate) const MAX_DECODED_PART_BYTES: usize = 1 << 20;
 
-/// The approximate memory of a running request, besides its own bytes.
+/// Approximate overhead of a running request, excluding its payload.
 pub(crate) const REQUEST_COST_BYTES: usize = 1 << 10;
 
-/// The approximate growth of the store by one operation, besides its key and its value.
+/// Approximate store growth per operation, excluding the key and value.
 pub(crate) const CHANGE_COST_BYTES: u64 = 256;
 
-/// Long results exist about this many times while the node builds, converts and encodes them.
+/// Approximate number of copies of a large result that exist while it is built, converted and encoded.
 pub(crate) const RESULT_COST_PER_BYTE: u64 = 4;
 
 /// The approximate overhead per record in long results.
@@ -115,19 +115,19 @@ pub(crate) const WATCH_COST_BYTES: usize = 1 << 10;
 /// The approximate memory of a candidate that waits for a lock or an election, besides its request.
 pub(crate) const CANDIDATE_COST_BYTES: usize = 4 << 10;
 
-/// The approximate memory of a renewal in a batch, with its response.
+/// Approximate memory per lease renewal in a batch, including its response.
 pub(crate) const RENEWAL_COST_BYTES: usize = 160;
 
-/// The approximate memory of a decoded part of a transaction (a comparison or an operation) with its result.
+/// Approximate memory per decoded transaction *part* (a comparison or an operation), including its result.
 pub(crate) const TXN_PART_COST_BYTES: usize = 512;
 
-/// The memory of a request covers this many parts of a transaction.
+/// The number of transaction parts included in a request's base cost.
 pub(crate) const MAX_UNCHARGED_TXN_PARTS: usize = 8;
 
-/// The memory of a call includes this many bytes of its request.
+/// The number of request bytes included in a call's base cost.
 pub(crate) const MAX_UNCHARGED_REQUEST_BYTES: usize = 1 << 10;
 
-/// Shorter responses are not counted, because the memory of their call includes them.
+/// Responses smaller than this are included in the call's base cost.
 pub(crate) const MIN_CHARGED_RESPONSE_BYTES: usize = 1 << 10;
 
 // A connection can open a watch even if the budget is used up.
@@ -135,30 +135,30 @@ const _: () = assert!(STREAM_COST_BYTES + WATCH_COST_BYTES < GUARANTEED_CONNECTI
 
 // --- Unread responses ---
 
-/// While a stream has more unread bytes than this, it produces no further response. A stream is a call of the etcd API,
-/// or a native connection. The limit is low, so that the changes for many slow watches wait in the history.
+/// A stream (an etcd API call or a native connection) stops producing responses while more than this is unread. The limit
+/// is low so that events for slow watchers stay in the history instead of being buffered.
 pub(crate) const MAX_UNREAD_BYTES: usize = 64 << 10;
 
-/// The time between two checks of the memory that a copy of the store keeps.
+/// How often to check how much memory a copy of the store is retaining.
 pub(crate) const COPY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A write that returns values waits while its connection's running writes have reserved this much for results. Actual
-/// results can be larger, so the budget alone would admit too many writes.
+/// Per-connection limit on the memory reserved for the results of in-flight writes. Further writes that return values
+/// must wait. Actual results can exceed their reservations, so the budget alone would admit too many writes.
 pub(crate) const MAX_EXPECTED_RESULT_BYTES: usize = 24 << 20;
 
 /// The memory that the first write of a connection reserves for its results.
 pub(crate) const INITIAL_RESULT_RESERVATION_BYTES: usize = 1 << 20;
 
-/// A later write reserves as much as recent results have needed, but at least this much.
+/// Lower bound for later reservations, which adapt to the size of recent results.
 pub(crate) const MIN_RESULT_RESERVATION_BYTES: usize = 128 << 10;
 
-/// A write reserves no more than the longest results of the native protocol.
+/// Upper bound for a write's reservation: the native protocol's maximum result size.
 pub(crate) const MAX_RESULT_RESERVATION_BYTES: usize = MAX_RESULT_BYTES;
 
-/// The maximum number of reads that a connection repeats at the same time for lack of memory.
+/// Per-connection limit on concurrent retries of reads that ran out of memory.
 pub(crate) const MAX_READ_RETRIES_PER_CONNECTION: usize = 8;
 
-/// The longest pause before the node repeats a request that had no effect.
+/// Maximum backoff before retrying a request that had no effect.
 pub(crate) const MAX_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
 /// How long a call that holds old versions of keys waits for a client that has stopped reading.
@@ -169,7 +169,7 @@ const _: () = assert!(MIN_RESULT_RESERVATION_BYTES <= MAX_RESULT_RESERVATION_BYT
 
 // --- Connections ---
 
-/// The pause before the next `accept` after one has failed, for example because of too many open files.
+/// Backoff after a failed `accept`, for example because of too many open files.
 pub(crate) const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A node that is out of memory still accepts this many connections, and evicts down to half as many.
@@ -189,18 +189,17 @@ pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// long.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time in which a request must arrive completely: the only request of a call, or a native frame after
-/// the node has reserved memory for it.
+/// Timeout for receiving a complete unary request or native frame. For a frame, it starts once memory is reserved.
 pub(crate) const REQUEST_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a closing connection waits for the client to close its side. It must exceed the RTT, because an earlier
 /// close can reset the connection and discard the last responses.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The size of the buffer with which an idle connection waits.
+/// Read buffer size for an idle connection.
 pub(crate) const IDLE_READ_BUFFER_BYTES: usize = 16 << 10;
 
-/// The size of the buffer for one read of a busy connection.
+/// Read buffer size for a busy connection.
 pub(crate) const READ_BUFFER_BYTES: usize = 64 << 10;
 
 // --- The native protocol ---
@@ -234,18 +233,17 @@ pub(crate) const MAX_HTTP_HEADER_BYTES: usize = 16 << 10;
 /// and open a call for each watch and each waiting lock.
 pub(crate) const DEFAULT_CALLS_PER_CONNECTION: usize = 1 << 14;
 
-/// The maximum number of calls that run before the connection lets other tasks run.
+/// The maximum number of calls that a connection runs before yielding.
 pub(crate) const MAX_CALLS_PER_TURN: usize = 256;
 
-/// No stream adds data while this many bytes wait for the socket.
+/// Streams stop adding output while this many bytes are waiting to be written to the socket.
 pub(crate) const MAX_HTTP2_OUTPUT_BYTES: usize = 64 << 10;
 
-/// After a whole interval without bytes from the client, the node sends a ping. After a second one, it closes
-/// the connection.
+/// The node pings a client that has been silent for one interval, and closes the connection after two.
 pub(crate) const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(20);
 
-/// A ping follows this much data unless the client sends something. A ping waits behind the data in the buffers of the
-/// kernel, so a slow reader must find pings between the data to show that it is alive.
+/// The node inserts a ping after sending this much data to a silent client. Pings queue behind data in the kernel's
+/// buffers, so they must be interleaved with it for a slow reader to acknowledge them in time.
 pub(crate) const MAX_UNCONFIRMED_BYTES: usize = 128 << 10;
 
 /// The maximum number of uploads per connection that the node drains after responding early.
@@ -254,9 +252,9 @@ pub(crate) const MAX_DISCARDED_REQUESTS_PER_CONNECTION: usize = 1024;
 // hyper panics if the buffer of an HTTP/1 connection is smaller.
 const _: () = assert!(MAX_HTTP_HEADER_BYTES >= 8192);
 
-// --- Messages of gRPC and JSON ---
+// --- gRPC and JSON messages ---
 
-/// A complete request of at most this length waits for the memory that its execution needs.
+/// A fully received request up to this size may wait for the memory needed to execute it.
 pub(crate) const MAX_SHORT_MESSAGE_BYTES: usize = 4096;
 
 /// A partly received gRPC message must grow by this much in each [`PARTIAL_MESSAGE_TIMEOUT`].
@@ -268,18 +266,17 @@ pub(crate) const PARTIAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum length of a request in a JSON stream.
 pub(crate) const MAX_JSON_STREAM_MESSAGE_BYTES: usize = 64 << 10;
 
-/// The maximum number of fields, items, objects and arrays in a message. Each of these parts needs much more
-/// memory after parsing than as text. The largest transaction of the native protocol is within this limit.
+/// The maximum number of JSON elements (fields, items, objects and arrays) in a message. Each takes far more memory
+/// parsed than as text. The largest native transaction fits within this limit.
 pub(crate) const MAX_JSON_PARTS: usize = 50_000;
 
-/// A step of decompression ends after this much input, because empty blocks take time without any output.
+/// Maximum input per decompression step. Needed because empty blocks take time but produce no output.
 pub(crate) const GZIP_STEP_INPUT_BYTES: usize = 1 << 10;
 
-/// A step of decompression also ends after this much output.
+/// Maximum output per decompression step.
 pub(crate) const GZIP_STEP_OUTPUT_BYTES: usize = 32 << 10;
 
-/// The maximum length of the text of an error. The limit is needed because a text can quote a request of any
-/// length.
+/// Maximum length of an error message, which could otherwise quote an arbitrarily large request.
 pub(crate) const MAX_ERROR_TEXT_BYTES: usize = 512;
 
 // In a JSON stream, `PARTIAL_MESSAGE_TIMEOUT` applies only between these lengths.
@@ -287,36 +284,36 @@ const _: () = assert!(MAX_SHORT_MESSAGE_BYTES < MAX_JSON_STREAM_MESSAGE_BYTES);
 
 // --- Inline work, which runs on the consensus thread ---
 
-/// Further connections never run on the consensus thread. Each event and each move of a connection costs that
-/// thread time outside of [`MAX_INLINE_ROUND_TIME`], so their number needs a limit too.
+/// The maximum number of connections that may run on the consensus thread. [`MAX_INLINE_ROUND_TIME`] alone is not enough,
+/// because it excludes the cost of I/O events and of moving connections between threads.
 pub(crate) const MAX_INLINE_CONNECTIONS: usize = 512;
 
-/// All further connections of a round move to the workers after this time.
+/// Time budget for one round of polling connections. Once it is spent, the remaining connections move to the workers.
 pub(crate) const MAX_INLINE_ROUND_TIME: Duration = Duration::from_millis(20);
 
-/// A connection moves to the workers after a poll that needs this much CPU time.
+/// A connection moves to the workers if a single poll takes this much CPU time.
 pub(crate) const MAX_INLINE_POLL_TIME: Duration = Duration::from_micros(500);
 
-/// Reading the CPU time is a system call. So the thread measures only this many polls of a connection, after one that
-/// was slow: either the connection is expensive, or the thread was preempted.
+/// After a slow poll, CPU time is measured for this many polls to tell an expensive connection from a preempted thread.
+/// It is not measured all the time, because that takes a system call.
 pub(crate) const MAX_MEASURED_POLLS: u8 = 8;
 
 /// How long a connection stays on the workers.
 pub(crate) const WORKER_STAY_TIME: Duration = Duration::from_millis(250);
 
-/// The consensus thread executes no read-only transaction that is longer than this.
+/// The largest read-only transaction that is executed on the consensus thread.
 pub(crate) const MAX_INLINE_COMMAND_BYTES: usize = 4 << 10;
 
-/// The consensus thread decodes no transaction with more parts than this.
+/// The most comparisons and operations in a transaction that is decoded on the consensus thread.
 pub(crate) const MAX_INLINE_TXN_PARTS: usize = 256;
 
-/// The consensus thread converts no response that is longer than this.
+/// The largest response that is converted on the consensus thread.
 pub(crate) const MAX_INLINE_RESPONSE_BYTES: usize = 256 << 10;
 
-/// A response about at most this many keys or leases needs no other thread.
+/// The most keys or leases in a lease response that is built inline.
 pub(crate) const MAX_INLINE_LEASE_ITEMS: u64 = 64;
 
-// An expensive connection moves alone, before it makes the other connections of its round move.
+// An expensive connection must hit its own limit before it uses up the round and displaces the others.
 const _: () = assert!(MAX_INLINE_POLL_TIME.as_nanos() < MAX_INLINE_ROUND_TIME.as_nanos());
 
 // --- Reads and writes ---
@@ -329,36 +326,36 @@ pub(crate) const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// instead of a timeout.
 pub(crate) const MAX_FORWARD_MARGIN_TIME: Duration = Duration::from_millis(100);
 
-/// The maximum number of keys that the comparisons and reads of a write may visit. Deletes have no limit,
-/// because they visit each key only once in its life, and because a full store needs them.
+/// The maximum number of keys that a write's comparisons and reads may visit. Deletes are exempt, because a key can only
+/// be deleted once, and because they are needed to free space in a full store.
 pub(crate) const MAX_VISITS_PER_WRITE: u64 = 2_000_000;
 
-/// A write with a longer command needs [`LONG_WRITE_PERMITS`].
+/// Writes larger than this need [`LONG_WRITE_PERMITS`].
 pub(crate) const MAX_SHORT_WRITE_BYTES: usize = 4 << 10;
 
-/// The first limit for whole results. A read whose results are longer repeats with a higher limit.
+/// Initial size limit for unpaginated results. A read that exceeds it is retried with a higher limit.
 pub(crate) const INITIAL_WHOLE_RESULT_BYTES: usize = 4 << 20;
 
-/// The highest limit for whole results, whatever the budget.
+/// Hard size limit for unpaginated results, regardless of the budget.
 pub(crate) const MAX_WHOLE_RESULT_BYTES: usize = 1 << 30;
 
-/// The maximum number of keys that the node reads at once while it sends a long range.
+/// The maximum number of keys per page when streaming a large range.
 pub(crate) const MAX_RANGE_KEYS_PER_TURN: u32 = 500;
 
-/// The most bytes of such a page, unless it has a single key. Each reader holds one page until its client has read it.
-/// Above 80 KiB, the allocator can release a block without the thread that has allocated it.
+/// Maximum size of a range page, unless it holds a single key. Each reader keeps one page until its client has read it.
+/// The value exceeds 80 KiB so that the allocator can release a page without involving the allocating thread.
 pub(crate) const MAX_RANGE_PAGE_BYTES: usize = 120 << 10;
 
-/// The pause before a lock or a watch repeats a step that has failed, for example during an election.
+/// Backoff before a lock or watch retries a failed step, for example during an election.
 pub(crate) const FAILED_STEP_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The maximum number of backups that the node sends at the same time. Each one uses its own thread.
 pub(crate) const MAX_BACKUPS_PER_NODE: usize = 2;
 
-/// The minimum length of one part of a backup, except for the last one.
+/// Minimum size of a backup chunk, except for the last one.
 pub(crate) const MIN_BACKUP_PART_BYTES: usize = 64 << 10;
 
-// Whole results get at most a quarter of the budget, and the first attempt must fit the smallest budget.
+// Unpaginated results may use a quarter of the budget, and the first attempt must fit even the smallest budget.
 const _: () = assert!(INITIAL_WHOLE_RESULT_BYTES <= BUDGET_RESERVE_BYTES / 4);
 
 // --- Expensive work ---
@@ -378,7 +375,7 @@ impl PermitLimits {
         Self { per_connection, per_node, per_worker: 0 }
     }
 
-    /// Gives the node this many permits for each worker, if that is more.
+    /// Raises the per-node limit to at least this many permits per worker.
     const fn or_per_worker(self, per_worker: usize) -> Self {
         Self { per_worker, ..self }
     }
@@ -388,11 +385,11 @@ impl PermitLimits {
     }
 }
 
-/// Eight times the memory that a worker's eight concurrent reads need for their pages and encoding.
+/// Memory required per worker: eight times what its eight concurrent reads need for pages and encoding.
 const MIN_MEMORY_PER_WORKER_BYTES: u64 = 128 << 20;
 
-/// The maximum default number of workers. Additional workers get no permits and cache no freed memory. The headroom
-/// covers the first two.
+/// How many workers the memory limit supports, which caps the default worker count. Workers beyond this add no permits
+/// and do not cache freed memory. The minimum is two, which the headroom already covers.
 pub(crate) fn affordable_workers(memory_limit: u64) -> usize {
     usize::try_from(memory_limit / MIN_MEMORY_PER_WORKER_BYTES).unwrap_or(usize::MAX).max(2)
 }
@@ -403,7 +400,7 @@ pub(crate) const READ_PERMITS: PermitLimits = PermitLimits::new(4, 8).or_per_wor
 /// Reads that need their own thread. Very long reads have a second queue with the same limits.
 pub(crate) const LONG_READ_PERMITS: PermitLimits = PermitLimits::new(1, 2).or_per_worker(1);
 
-/// Long reads for which a follower waits.
+/// Large reads that a follower has forwarded and is waiting for.
 pub(crate) const FORWARDED_READ_PERMITS: PermitLimits = PermitLimits::new(4, 1024);
 
 /// Watches that read changes.
@@ -415,7 +412,7 @@ pub(crate) const SCANNING_WRITE_PERMITS: PermitLimits = PermitLimits::new(10_000
 /// Writes with long commands, with one permit for each byte.
 pub(crate) const LONG_WRITE_PERMITS: PermitLimits = PermitLimits::new(4 << 20, 16 << 20);
 
-/// Writes that copy values. The quota includes the copies only after the entry is applied.
+/// Writes that copy values. The copies are not charged to the quota until the entry is applied.
 pub(crate) const COPYING_WRITE_PERMITS: PermitLimits = PermitLimits::new(96, 128);
 
 /// Writes that return whole ranges, whose length is unknown until the entry is applied.
@@ -423,38 +420,36 @@ pub(crate) const LONG_RESULT_PERMITS: PermitLimits = PermitLimits::new(1, 2);
 
 // --- Watches ---
 
-/// The longest time for which a watch request waits for a change. This limit also ensures that the request of
-/// a disconnected client does not wait indefinitely.
+/// How long a watch request may wait for a change. Also bounds how long a disconnected client's request lingers.
 pub(crate) const MAX_WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first pause of a watch that waits for its client to read earlier responses.
+/// Initial backoff for a watch that is waiting for its client to read earlier responses.
 pub(crate) const MIN_WATCH_BACKOFF: Duration = Duration::from_millis(20);
 
-/// The pause of such a watch doubles up to this time.
+/// The watch backoff doubles up to this limit.
 pub(crate) const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The maximum number of watches that read their changes before the stream lets other tasks run.
+/// The maximum number of watches that a stream reads changes for before yielding.
 pub(crate) const MAX_WATCH_READS_PER_TURN: usize = 64;
 
-/// The maximum number of requests of a watch stream that the node handles together.
+/// The maximum number of requests from one watch stream that are handled as a batch.
 pub(crate) const MAX_WATCH_REQUESTS_PER_BATCH: usize = 1024;
 
-/// The default interval at which a watch without changes reports its progress, if the client has asked for
-/// that.
+/// Default interval between progress notifications on an idle watch, if the client requested them.
 pub(crate) const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The node raises a shorter interval of progress reports to this one, as etcd does.
+/// Shorter progress notification intervals are raised to this value, as in etcd.
 pub(crate) const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The first pause before the node checks again whether it can send a requested progress report.
+/// Initial backoff before rechecking whether a requested progress notification can be sent.
 pub(crate) const MIN_PROGRESS_BACKOFF: Duration = Duration::from_millis(10);
 
-/// That pause grows with the age of the request, because a watch of a future revision can delay the report
-/// for any time.
+/// Limit for the progress backoff. The backoff grows with the request's age, because a watch on a future revision can
+/// delay the notification indefinitely.
 pub(crate) const MAX_PROGRESS_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The check for a progress report visits all watches of the stream. A stream with at most this many also
-/// checks after each of its steps.
+/// Streams with at most this many watches also check after every step whether they can report progress. The check visits
+/// every watch in the stream.
 pub(crate) const MAX_EAGER_PROGRESS_WATCHES: usize = 64;
 
 // `clamp` panics otherwise.
@@ -465,7 +460,7 @@ const _: () = assert!(MIN_PROGRESS_BACKOFF.as_nanos() <= MAX_PROGRESS_BACKOFF.as
 /// Generated lease IDs have 14 digits, because some JSON libraries, such as Lua's, preserve no more.
 pub(crate) const MIN_CHOSEN_LEASE_ID: u64 = 10_u64.pow(13);
 
-/// The minimum TTL of a lease of the etcd API. The node replaces a shorter time by this value.
+/// The minimum lease TTL in the etcd API. Shorter TTLs are raised to this value.
 pub(crate) const MIN_LEASE_TTL_SECONDS: i64 = 1;
 
 /// The TTL of a lease that the node creates for a candidate without a lease.
@@ -474,7 +469,7 @@ pub(crate) const DEFAULT_CANDIDATE_TTL_MS: u64 = 60_000;
 /// The maximum number of leases in a batch. The leader renews them in one iteration of its loop.
 pub(crate) const MAX_RENEWALS_PER_BATCH: usize = 2048;
 
-/// A stream renews this many leases at once if it gets no memory for a whole batch.
+/// Fallback batch size when a stream cannot reserve memory for a full batch.
 pub(crate) const MAX_RENEWALS_PER_SMALL_BATCH: usize = 32;
 
 /// The maximum number of renewals that a stream reads ahead.
@@ -486,39 +481,39 @@ pub(crate) const RENEWAL_BACKOFF: Duration = Duration::from_millis(5);
 /// The maximum number of leases in a response.
 pub(crate) const MAX_LEASES_PER_PAGE: usize = 30_000;
 
-/// The node adds no more keys of a lease to a page once its keys have this total length.
+/// A page of a lease's keys is full once the keys reach this total size.
 pub(crate) const MAX_LEASE_PAGE_BYTES: usize = 1 << 20;
 
-/// The approximate maximum length of all keys of a lease in a response of the etcd API.
+/// Approximate limit on the total size of a lease's keys in an etcd API response.
 pub(crate) const MAX_LEASE_KEYS_BYTES: usize = 32 << 20;
 
-// A small batch counts as a short request, so leases are renewed during a shortage of memory.
+// A small batch must qualify as a short request, so that leases are still renewed when memory is short.
 const _: () = assert!(MAX_RENEWALS_PER_SMALL_BATCH * RENEWAL_COST_BYTES <= MAX_SHORT_RESERVATION_BYTES);
 
-// The last key and its length can exceed a page, which must still fit into a frame.
+// A page can overshoot its limit by one key and its length prefix, and must still fit in a frame.
 const _: () = assert!(
     MAX_LEASE_PAGE_BYTES + size_of::<u16>() + Limits::WIDE.key_bytes <= FRAME_LIMITS.tail_bytes as usize
 );
 
 // --- Logins ---
 
-/// The number of PBKDF2 iterations for the hash of a password. One login takes some tenths of a second.
+/// PBKDF2 iterations for password hashing. A login takes a few tenths of a second.
 pub(crate) const PASSWORD_HASH_ITERATIONS: u32 = 600_000;
 
-/// The maximum number of clients that wait for the hash of a password.
+/// The maximum number of logins queued for password hashing.
 pub(crate) const MAX_WAITING_LOGINS: usize = 64;
 
-/// The number of past turns that the queue of logins remembers.
+/// How many recently served logins the login queue tracks when deciding who goes next.
 pub(crate) const MAX_REMEMBERED_LOGIN_TURNS: usize = 256;
 
-/// The maximum number of remembered logins.
+/// The maximum number of cached logins.
 pub(crate) const MAX_REMEMBERED_LOGINS: usize = 10_000;
 
-/// The maximum number of tokens whose use a node remembers, about 5 MiB. Further tokens expire by the time of
-/// their login. All logins of a user within one second get the same token.
+/// The maximum number of tokens whose last use is tracked (about 5 MiB). Untracked tokens expire based on their login
+/// time. A user's logins within the same second share a token.
 pub(crate) const MAX_REMEMBERED_TOKENS: usize = 65_536;
 
-/// The number of remembered tokens that each new one examines for expiry.
+/// How many tracked tokens are checked for expiry each time a token is added.
 pub(crate) const MAX_TOKENS_PER_SWEEP: usize = 4;
 
 /// The minimum time between two warnings about failed logins.
@@ -527,7 +522,7 @@ pub(crate) const LOGIN_WARNING_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a request waits for a newly started node to catch up with the current users and roles.
 pub(crate) const ACCESS_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time between two checks whether the users and roles have changed.
+/// How often to check for changes to users and roles.
 pub(crate) const ACCESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The minimum time between two snapshots that save the users and roles.
@@ -536,29 +531,29 @@ pub(crate) const ACCESS_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 // A stored hash with 0 iterations is a bcrypt hash.
 const _: () = assert!(PASSWORD_HASH_ITERATIONS > 0);
 
-// Expired tokens must leave faster than new ones arrive.
+// Expired tokens must be removed faster than new ones are added.
 const _: () = assert!(MAX_TOKENS_PER_SWEEP > 1);
 
 // --- Members and their health ---
 
-/// The node reports the loss of its leader to etcd clients after this time, or after three election timeouts
-/// if these are longer. etcd waits as long, and its clients do not resume a watch after this error.
+/// How long to wait before reporting leader loss to etcd clients, or three election timeouts if that is longer. This
+/// matches etcd, whose clients do not resume a watch after this error.
 pub(crate) const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The time between two checks whether the node applies entries.
+/// How often to check that the node is still applying entries.
 pub(crate) const APPLY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The timeout for reading the store. The store is not available while another thread loads a snapshot, or applies an
-/// entry that takes long. After this timeout, the service sends the status without the data of the store.
+/// How long a status request waits for the store before omitting the store's data. The store is unavailable while another
+/// thread is loading a snapshot or applying a slow entry.
 pub(crate) const STORE_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The timeout for the status of another node. A long election timeout extends it.
 pub(crate) const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout for the leader's response to a claim. The claiming node waits longer.
+/// Timeout for the leader to handle a new node's claim to a member slot. The claiming node waits longer.
 pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The pause between two measurements of the round-trip times, and the timeout of each.
+/// Interval and timeout for the pings that measure peer round-trip times.
 pub(crate) const PEER_PING_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The number of election timeouts without a leader after which the node requests the status of the other
@@ -568,13 +563,13 @@ pub(crate) const MAX_SILENT_ELECTION_TIMEOUTS: u32 = 3;
 /// The minimum time between two requests for the status of the other members.
 pub(crate) const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The pause before a membership change is tried again, and between two checks of a learner.
+/// Delay between retries of a membership change, and between checks of a learner's progress.
 pub(crate) const MEMBER_CHANGE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// How long a starting node leaves clients in the listen backlog before telling them what it is waiting for.
 pub(crate) const QUIET_START_TIME: Duration = Duration::from_secs(1);
 
-/// The connections of one port that a waiting node answers at once.
+/// Per-port limit on concurrent connections while startup is waiting.
 pub(crate) const MAX_CONNECTIONS_WHILE_WAITING: usize = 64;
 
 /// The pause before a node tries again to publish its profile.

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-/// The counts cover the current period of this length, and the previous one.
+/// Length of a counting period. Reports cover the current period and the previous one.
 pub(crate) const COUNT_PERIOD_TIME: Duration = Duration::from_secs(10);
 
-/// The counts and the log see only this many bytes of a key, so that they can copy it without an allocation.
+/// Keys are truncated to this length for counting and logging, so that copying them needs no allocation.
 pub(crate) const MAX_PREFIX_BYTES: usize = 64;
 
-/// The segments of the longest prefix. `/registry/pods/NAMESPACE/` has three.
+/// The maximum number of path segments in a prefix. `/registry/pods/NAMESPACE/` has three.
 pub(crate) const MAX_SEGMENTS_PER_PREFIX: usize = 3;
 
-/// The length of the prefix of a key that has no separator and no name before a number.
+/// Fallback prefix length for a key that has no separator and is not a name followed by a number.
 pub(crate) const MIN_PREFIX_BYTES: usize = 4;
 
 /// The slots per sketch bucket. Their hashes fill one cache line.
@@ -26,22 +26,22 @@ pub(crate) const MAX_COUNT_SHARDS: usize = 16;
 /// The weight of one call or write, in bytes, when a sketch decides which items to keep.
 pub(crate) const CALL_WEIGHT_BYTES: u64 = 1 << 10;
 
-/// The items of each kind that a node reports to another node, for each measure.
+/// The maximum number of items that a node reports to a peer, per kind and metric.
 pub(crate) const MAX_REPORTED_ITEMS: usize = 512;
 
-/// The rows that a table has for each measure.
+/// The default number of table rows per metric.
 pub(crate) const DEFAULT_TOP_ROWS: usize = 5;
 
-/// The rows that a request can ask for, for each measure.
+/// The most rows per metric that a request may ask for.
 pub(crate) const MAX_TOP_ROWS: usize = 100;
 
-/// The time for which a node waits for the counts of another node.
+/// Timeout for fetching a peer's counters.
 pub(crate) const PEER_COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The keys that a scan reads from one copy of the store, which takes a few milliseconds.
+/// The number of keys scanned per copy of the store (a few milliseconds of work).
 pub(crate) const MAX_SCANNED_KEYS_PER_TURN: usize = 20_000;
 
-/// The time after which a node reports the load without the stored keys.
+/// Timeout for the key scan. If it expires, the report shows the load but omits the stored keys.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A scan is cached for this multiple of its duration, so open dashboards use at most 5% of one core.

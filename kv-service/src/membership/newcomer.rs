@@ -30,8 +30,8 @@ pub(crate) struct Start<'a, F: Fs> {
 }
 
 impl<F: Fs> Start<'_, F> {
-    /// Does nothing for an existing member. May wait indefinitely for other nodes. `local` describes the node with a
-    /// given id. Cancel-safe.
+    /// Establishes the identity of a new or restored node, which may mean waiting indefinitely for other nodes. Does
+    /// nothing for an existing member. `local` builds this node's description from an id. Cancel-safe.
     pub(crate) async fn prepare(mut self, local: impl Fn(NodeId) -> Local) -> Result<(), StartError> {
         let (directory, profile) = (self.directory, self.profile);
         directory.complete_adoption(self.log)?;
@@ -46,7 +46,7 @@ impl<F: Fs> Start<'_, F> {
         }
         let id = match found {
             Some((_, Some(_))) => return Ok(()),
-            // Opening makes the id of the log durable, so the node repeats its claim with the same ticket after a crash.
+            // Opening the log persists its random node id, so a claim that is retried after a crash presents the same id.
             _ => directory.open(self.log, &error_sinks().0, Peers::Listed)?.node_id,
         };
         let local = profile.introduce(local(id));
@@ -70,7 +70,7 @@ impl<F: Fs> Start<'_, F> {
         Ok(())
     }
 
-    /// Answers peer greetings for as long as the decision is to wait. Returns a refusal as an error.
+    /// Serves peer handshakes until a decision is reached. Returns a refusal as an error.
     pub(super) async fn decide(
         &mut self,
         local: &Local,

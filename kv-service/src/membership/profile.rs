@@ -1,4 +1,4 @@
-//! Derives from a node's membership settings ([`Profile`]) what it tells its peers, and which bootstrap rules apply.
+//! Derives a node's handshake data and bootstrap rules from its membership settings ([`Profile`]).
 
 use raft_net::Local;
 
@@ -22,7 +22,7 @@ impl Profile {
         }
     }
 
-    /// The newest version that the node allows for a cluster that it creates.
+    /// The highest cluster version at which this node may create a cluster.
     pub(crate) const fn founding_version(&self) -> u32 {
         if self.is_on_trial { INITIAL_CLUSTER_VERSION } else { CLUSTER_VERSION }
     }
@@ -35,7 +35,7 @@ impl Profile {
         if self.is_like_etcd { RemedyTexts::ETCD } else { RemedyTexts::KVD }
     }
 
-    /// Adds the token to the greetings of a node.
+    /// Adds the cluster token to this node's handshake.
     pub(crate) fn introduce(&self, mut local: Local) -> Local {
         Statement::add_all(&mut local, token_statement(self.token.as_deref()));
         local

@@ -1,9 +1,9 @@
 //! Forms one cluster from nodes that were restored separately from the same backup file.
 //!
-//! Each directory has the same snapshot, a random node id, and no cluster. The nodes create their cluster by the rule
-//! of [`decide`](crate::node::bootstrap::decide), and compare the file's digest in their handshakes. The first
-//! configuration is the entry after the snapshot. A node that is restored again has another id, so that configuration
-//! does not list it.
+//! Each directory starts with the same snapshot, a random node id, and no cluster id. The nodes compare the backup's
+//! digest in their handshakes and bootstrap as [`decide`](crate::node::bootstrap::decide) specifies. The initial
+//! configuration is the first entry after the snapshot. Restoring a node a second time gives it a new id, which is not in
+//! that configuration.
 //!
 //! Invariant (same past): the consensus module starts only after the node knows its cluster. Otherwise any cluster
 //! could add the node, and would mistake the snapshot for part of its own log.
@@ -26,13 +26,13 @@ use crate::node::bootstrap::{Contacts, Decision, Directory, Introduction, Statem
 use crate::node::data_dir::founding::{FoundingError, write_first_snapshot};
 use crate::node::data_dir::{DataDirectory, FolderError, Peers, error_sinks};
 
-/// The term of the snapshot and of the first configuration. No node leads in it.
+/// The term of the snapshot and the initial configuration. This term never has a leader.
 pub(crate) const TERM: Term = Term(1);
 
-/// What a restored node needs to find the others. The order of the fields is part of the directory's format.
+/// What a restored node needs to find its peers. The field order is part of the on-disk format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Seed {
-    /// Equal digests mean equal states.
+    /// Identifies the restored state. All members must have the same digest.
     pub(crate) digest: String,
     pub(crate) token: Option<String>,
     pub(crate) peer_address: String,
@@ -47,7 +47,7 @@ pub(crate) fn write_state<F: Fs>(
     index: LogIndex,
     state: Box<dyn SnapshotView>,
 ) -> Result<(), FoundingError> {
-    // A snapshot needs a configuration. Its only voter does not exist, so no node campaigns in it.
+    // A snapshot needs a configuration, so use a placeholder. Its only voter does not exist, so no election can start.
     let absent = Member {
         id: NodeId::new(u64::MAX).expect("not zero"),
         role: MemberRole::Voter,
@@ -80,8 +80,8 @@ impl Seed {
         directory.read_seed(|bytes| postcard::from_bytes(bytes).ok())
     }
 
-    /// Waits for the other nodes, and stores the cluster in the directory. A node announces its cluster id only after
-    /// the seed is removed, so it can decide again after a crash.
+    /// Waits for the other nodes, then records the new cluster in the directory. Safe to repeat after a crash, because
+    /// the cluster id is not announced until the seed file is removed.
     pub(super) async fn form_cluster<F: Fs>(
         self,
         mut start: Start<'_, F>,

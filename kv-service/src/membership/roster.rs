@@ -3,8 +3,9 @@
 //! An operator *reserves* an id for a peer address. The member is *unstarted* until a node *claims* the id. The
 //! claim contains a *ticket*: the random id of the node's empty log.
 //!
-//! Invariant (one claim): only one ticket ever gets a reserved id. The configuration records the ticket, and the
-//! leader appends a change only to the configuration from which it was derived. A wiped node has a new ticket.
+//! Invariant (one claim): a reserved id is granted to at most one ticket. The configuration records the ticket, and the
+//! leader appends a change only if the configuration it was planned against is still current. A wiped node has a new
+//! ticket.
 //!
 //! The order of the fields and variants in this file is part of the peer protocol and of the *notes*, the per-member
 //! metadata in the Raft configuration.
@@ -29,12 +30,13 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    /// The URLs, unless there are none or `kvctl` has changed the member's address since.
+    /// The advertised URLs, or `None` if there are none or they are stale because `kvctl` changed the member's address.
     pub(crate) fn urls_at(&self, address: &str) -> Option<&[String]> {
         (self.address == address && !self.urls.is_empty()).then_some(&self.urls)
     }
 
-    /// Whether other nodes dial with TLS, or `None` if there is no URL. The scheme outlasts a change of the address.
+    /// Whether peers must dial with TLS, or `None` if no URL is recorded. The scheme still applies if the address
+    /// changes.
     pub(crate) fn is_encrypted(&self) -> Option<bool> {
         let urls: Vec<Url> = self.urls.iter().filter_map(|url| url.parse().ok()).collect();
         urls.iter().find(|url| url.address().as_str() == self.address).or(urls.first()).map(Url::is_encrypted)
@@ -109,7 +111,7 @@ impl Applicant {
     }
 }
 
-/// A requested change of one member.
+/// A requested change to one member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Edit {
     /// Adds an unstarted member.
@@ -136,8 +138,8 @@ pub(crate) enum Edit {
     Promote {
         id: NodeId,
     },
-    /// Records the addresses with which a member has started. Two members that exchange their addresses have the
-    /// same one for a moment.
+    /// Records the addresses that a member started with. Duplicates are allowed, because two members that swap addresses
+    /// briefly share one.
     Relocate(Applicant),
 }
 
@@ -166,19 +168,19 @@ pub(crate) enum Denial {
     Invalid(String),
 }
 
-/// The id of the member that an [`Edit`] concerns, or the reason why nothing has changed.
+/// The id of the member affected by an [`Edit`], or why the edit was refused.
 pub(crate) type Edited = Result<NodeId, Denial>;
 
-/// The tag of a claim among the requests of peers. `service::peers` decodes it.
+/// The peer request tag that identifies a claim. Decoded by `service::peers`.
 pub(crate) const CLAIM_TAG: u32 = 3;
 
-/// The answer to a claim. It is the tail of the message.
+/// The response to a claim, sent in the message's tail.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClaimAnswer {
     Decided(Edited),
-    /// The node that answers knows no members.
+    /// The responding node has no member list.
     NoCluster,
-    /// No leader has decided. `is_reserved` reflects the responding node's own member list.
+    /// No leader has ruled on the claim. `is_reserved` is based on the responding node's own member list.
     Open {
         is_reserved: bool,
     },
@@ -199,7 +201,7 @@ impl Edit {
                 let member = Member {
                     id: *id,
                     role: new_role(members, *id, peer, *is_learner, max_learners)?,
-                    // The member's release is not known yet, so the member must not allow a higher cluster version.
+                    // The member's release is unknown, so assume that it supports only the current cluster version.
                     newest_version: members.cluster_version(),
                     name: format!("unstarted-{id}"),
                     peer_address: peer.address.clone(),
@@ -217,7 +219,7 @@ impl Edit {
                 if *overwrites {
                     member = node.member(member.id, member.role, &member.peer_address);
                 }
-                // As in etcd, only an operator changes peer URLs that the cluster knows, or takes their TLS away.
+                // As in etcd, only an operator may change recorded peer URLs or downgrade them from TLS.
                 let lowers =
                     details.peer.is_encrypted() == Some(true) && node.peer.is_encrypted() != Some(true);
                 if details.peer.urls_at(&member.peer_address).is_none() && !lowers {
@@ -257,7 +259,7 @@ fn claim(members: &Configuration, node: &Applicant) -> Result<(Member, Details),
     let claimed = IdSource::Claimed { ticket: node.id };
     let with_details = |member: &Member| (member.clone(), Details::of(members, member.id));
     let mut all = members.members().iter().map(with_details);
-    // The node may have missed the answer to an earlier claim.
+    // Claims are idempotent, because the node may have missed the response to an earlier attempt.
     if let Some(own) = all.find(|(member, details)| member.id == node.id || details.source == claimed) {
         return Ok(own);
     }

@@ -1,7 +1,7 @@
 //! Chooses TLS or plaintext for each peer connection, in a cluster whose members mix `http` and `https` peer URLs.
 //!
-//! Invariant (never lowered): if the recorded URL of a member has TLS, each connection to that member has TLS, at any
-//! address. Neither an announced address nor the operator's list changes that. Only `member update` does.
+//! Invariant (never lowered): if a member's recorded URL uses TLS, so does every connection to that member, at any
+//! address. Only `member update` can change that; an announced address or a command-line flag cannot.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,14 +19,14 @@ use crate::config::url::Url;
 /// Prefixes a resolved address that is retried with TLS after a plaintext attempt.
 const WITH_TLS: &str = "tls+";
 
-/// What a node with certificates knows about the schemes of the others.
+/// Tracks which peers require TLS. Used by nodes that are configured with certificates.
 #[derive(Debug)]
 pub(crate) struct Schemes {
-    /// `None` if the files are unusable. The node then reaches only the members without TLS.
+    /// `None` if the certificate files are unusable, in which case only plaintext members are reachable.
     tls: Option<Arc<Tls>>,
     /// The peer URLs from the flags, used for members that have no recorded URL yet.
     listed: Vec<Url>,
-    /// Whether this node's own URL has TLS. This applies to a node without a known URL.
+    /// Whether this node's own URL uses TLS. This is the default for peers whose URL is unknown.
     is_encrypted: bool,
     members: Mutex<Option<Arc<Configuration>>>,
 }
@@ -36,7 +36,7 @@ impl Schemes {
         Arc::new(Self { tls, listed, is_encrypted, members: Mutex::default() })
     }
 
-    /// The connector for addresses at which any node may answer.
+    /// Returns a connector for dialling an address without knowing which node is there.
     pub(crate) fn for_any_node(self: Arc<Self>) -> Arc<dyn Connector> {
         Arc::new(Route { schemes: self, peer: None })
     }

@@ -15,10 +15,10 @@ use tokio::runtime::Builder;
 use super::plan::MemoryPlan;
 use super::system;
 
-/// The smallest page of the allocator.
+/// mimalloc's smallest page size.
 const PAGE_KIBIBYTES: c_long = 64;
 
-/// A worker that was busy for less has touched few pages, and trimming would cost more than its work.
+/// Minimum busy time before a worker trims its heap. Shorter runs touch too few pages to justify the cost.
 const MIN_BUSY_TIME: Duration = Duration::from_micros(100);
 
 /// Makes each worker release its empty pages before it sleeps. Used when there are too many workers for the memory limit.

@@ -10,8 +10,8 @@ use tokio::sync::{Mutex, Notify};
 /// A budget this large fits all writes in flight, so the gate stops counting them.
 const AMPLE_BYTES: u64 = 1 << 30;
 
-/// Invariant: a write starts only while `admitted` is below `allowed`. The running writes thus count against each new
-/// measurement, which may not contain them yet.
+/// Invariant: a write starts only while `admitted` is below `allowed`. In-flight writes are therefore charged to each new
+/// budget, since the measurement may not include them yet.
 #[derive(Debug)]
 pub(super) struct Gate {
     /// Running totals, in bytes, of the writes that started and of those that finished.
@@ -54,7 +54,7 @@ impl Default for Gate {
 }
 
 impl Gate {
-    /// `measure` returns the bytes by which the store may grow from now on.
+    /// Sets a new budget and wakes waiting writes. `measure` returns how many more bytes the store may grow.
     pub(super) fn refill(&self, measure: impl FnOnce() -> u64) {
         let finished = self.finished.load(Relaxed);
         let left = measure();

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// The history shrinks to fit an undersized minority of voters, but not below this size.
 const MIN_HISTORY_BYTES: u64 = 16 << 20;
 
-/// What a member tells the leader.
+/// A member's memory report to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) id: NodeId,
@@ -19,11 +19,11 @@ pub(crate) struct Report {
     pub(crate) capacity: u64,
 }
 
-/// The last report of each member. A member without one, such as an older release, limits nothing.
+/// Each member's latest report. A member that never reported, such as an older release, is treated as unlimited.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     last: BTreeMap<NodeId, Report>,
-    /// The members that have answered the last request.
+    /// The members that responded to the latest poll.
     reachable: Vec<NodeId>,
 }
 
@@ -47,7 +47,7 @@ impl Reports {
         capacities.filter(|size| quorum.agrees(|id| self.capacity(id) >= *size)).max().unwrap_or(u64::MAX)
     }
 
-    /// The size that the store may reach, if its keys and leases have the size `live`.
+    /// The maximum store size including history, given `live` bytes of keys and leases.
     pub(crate) fn ceiling(&self, members: &Configuration, live: u64) -> u64 {
         let capacities = members.quorum().voters().into_iter().map(|id| self.capacity(id));
         let for_history =

@@ -74,7 +74,7 @@ pub(crate) enum Limit {
 
 impl Limit {
     pub(crate) const fn bytes(self) -> u64 {
-        // The thresholds are signed.
+        // Cap the limit so that the watermarks, which are signed, cannot overflow.
         const MAX_BYTES: u64 = 1 << 56;
         let (Self::Given(bytes) | Self::OfSystem(bytes)) = self;
         if bytes < MAX_BYTES { bytes } else { MAX_BYTES }
@@ -132,7 +132,7 @@ pub(crate) struct Memory {
     needed: AtomicU64,
     /// The size of the store that this node can hold, measured after it has freed what it can.
     capacity: AtomicU64,
-    /// The store size that the voters have memory for, while this node leads.
+    /// The largest store that the voters can hold. Only applies while this node is the leader.
     cluster_ceiling: AtomicU64,
     is_under_pressure: AtomicBool,
     is_full: AtomicBool,
@@ -228,13 +228,13 @@ impl Memory {
         self.plan().map_or(i64::MAX.cast_unsigned(), |plan| plan.spare)
     }
 
-    /// Whether a deletion can need more memory than the node has. That is so only if the limit has fallen, or if an
-    /// older release has filled the store.
+    /// Whether a delete could need more memory than is available. This only happens if the limit was lowered or an older
+    /// release filled the store.
     pub(crate) fn lacks_deletion_reserve(&self) -> bool {
         self.spare() == 0 && self.activity.memory.footprint().deletion > self.activity.memory.for_deletion()
     }
 
-    /// The size that the store may reach with its history, as the quota counts it.
+    /// The maximum store size including history, measured the same way as the quota.
     pub(crate) fn ceiling(&self) -> u64 {
         self.capacity.load(Relaxed).min(self.cluster_ceiling.load(Relaxed))
     }
@@ -252,20 +252,20 @@ impl Memory {
         self.is_under_pressure.load(Relaxed)
     }
 
-    /// Whether the node has stopped applying, because the data does not fit.
+    /// Whether the node has stopped applying entries because the data does not fit in memory.
     pub(crate) fn is_too_small(&self) -> bool {
         self.is_too_small.load(Relaxed)
     }
 
-    /// Estimates the limit for a store that ran out of memory after `loaded` bytes of snapshot and log, with `remaining` to
-    /// go.
+    /// Estimates the memory limit needed to finish a load that stalled after `loaded` bytes of snapshot and log, with
+    /// `remaining` bytes to go.
     pub(crate) fn estimate_need(&self, loaded: u64, remaining: u64) {
         if let Some(reading) = self.read() {
             self.needed.store(reading.needed_limit(loaded, remaining), Relaxed);
         }
     }
 
-    /// The operator's message for a node that [is too small](Self::is_too_small).
+    /// The message shown to the operator when the node [is too small](Self::is_too_small).
     pub(crate) fn shortage(&self) -> String {
         let limit = self.limit.load(Relaxed);
         let steps = self.needed.load(Relaxed).max(limit) / NEED_STEP_BYTES + 1;
@@ -283,7 +283,8 @@ impl Memory {
         Report { id, limit: self.limit().unwrap_or(0), capacity }
     }
 
-    /// Sets the [ceiling of the voters](Reports::ceiling), and whether this node refuses writes at it.
+    /// Sets the [cluster-wide ceiling](Reports::ceiling), and whether this node should refuse writes once the store is
+    /// full.
     pub(crate) fn follow_members(&self, ceiling: u64, decides: bool) {
         self.cluster_ceiling.store(ceiling, Relaxed);
         self.decides.store(decides, Relaxed);

@@ -20,16 +20,16 @@ const MIN_PAUSE: Duration = Duration::from_millis(2);
 /// An upper bound on the allocation rate, used to schedule the next measurement before free memory can run out.
 const MAX_BYTES_PER_MICROSECOND: u64 = 2000;
 
-/// The time between two readings of the limit.
+/// How often to reread the memory limit.
 const LIMIT_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long connections must exceed their share before each round of closing some.
+/// While connections exceed their share of memory, a batch of them is closed at this interval.
 const CLOSE_PAUSE: Duration = Duration::from_millis(100);
 
 struct Monitor {
     cgroup: Option<Cgroup>,
     limit_read_at: Instant,
-    /// When the connections last fit, or some were last closed.
+    /// When connections were last within their share of memory, or a batch was last closed.
     relieved_at: Instant,
     allocator: Allocator,
 }
@@ -121,8 +121,8 @@ impl Monitor {
         }
     }
 
-    /// Records the cgroup's memory use outside this process. If the cgroup allows more than the node's limit, because of
-    /// swap or a lower `--memory-limit`, that slack absorbs the use first.
+    /// Records the cgroup's memory use outside this process. If the cgroup allows more than the node's limit (because of
+    /// swap or a lower `--memory-limit`), only usage beyond that difference is recorded.
     fn follow_charges(&self, memory: &Memory) {
         let mut beside = Charges::default();
         if let Some(cgroup) = &self.cgroup {

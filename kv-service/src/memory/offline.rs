@@ -17,19 +17,19 @@ use crate::store::Store;
 
 const MIB: u64 = 1 << 20;
 
-/// Stays free for the page cache, and for the buffers with which the command writes its result.
+/// Memory kept free for the page cache and the command's output buffers.
 const OWN_RESERVE_BYTES: u64 = 12 * MIB;
 
-/// Enough is reserved for the container's other processes to double their memory, up to this cap.
+/// Cap on the memory reserved for the container's other processes, which are otherwise allowed to double in size.
 const MAX_OTHERS_RESERVE_BYTES: u64 = 24 * MIB;
 
-/// A byte of a backup takes less memory than this, even if all keys are empty.
+/// Upper bound on the memory used per byte of backup, even if all keys are empty.
 const MAX_MEMORY_PER_BYTE: u64 = 16;
 
-/// The minimum input between two measurements, and before the first.
+/// The minimum number of input bytes to read before each measurement.
 const MIN_STEP_BYTES: u64 = 64 << 10;
 
-/// The maximum input between two measurements, since other processes grow too.
+/// The maximum number of input bytes between measurements. Bounded because other processes can grow meanwhile.
 const MAX_STEP_BYTES: u64 = 4 * MIB;
 
 /// The smallest increase in memory that an error message recommends.
@@ -49,7 +49,7 @@ pub(crate) struct Shortage {
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let with_reserve = |bytes: u64| (bytes + OWN_RESERVE_BYTES + MAX_OTHERS_RESERVE_BYTES) / MIB;
-        // The measurement proved that `left` is too little, whatever the estimate says.
+        // Always recommend more than `left`, which proved too little, even if the estimate is lower.
         let minimum = self.left + (self.left / 8).max(MIN_INCREASE_BYTES);
         let needed = with_reserve(self.needed.max(minimum));
         let worst_case = with_reserve(self.needed + self.log_growth);
@@ -116,13 +116,13 @@ impl Allowance {
         self.measure_at.set(MIN_STEP_BYTES);
     }
 
-    /// Announces log entries to replay after a full backup. They count only towards the worst-case estimate, because
-    /// compactions in the log can free as much memory as its writes take.
+    /// Sets the size of the log to be replayed after a full backup. It affects only the worst-case estimate, because the
+    /// log's compactions may free as much memory as its writes use.
     pub(crate) fn expect_log(&self, bytes: u64) {
         self.log.set(bytes);
     }
 
-    /// Call this before `bytes` of the input become a part of the store.
+    /// Call this before loading another `bytes` of input into the store.
     pub(crate) fn consume(&self, bytes: u64) -> io::Result<()> {
         self.verdict()?;
         let consumed = self.consumed.get() + bytes;
@@ -146,7 +146,7 @@ impl Allowance {
         self.consume(block.entries().map(|entry| entry.payload.len() as u64).sum())
     }
 
-    /// Fails unless the process can take `bytes` more. Returns what is left after that.
+    /// Checks that the process can allocate another `bytes`, and returns how much memory would remain.
     pub(crate) fn reserve(&self, bytes: u64) -> io::Result<u64> {
         let measured = self.measure(bytes).or_else(|_| {
             mimalloc::collect(true);
@@ -181,7 +181,7 @@ impl Allowance {
         })
     }
 
-    /// Extrapolates from the current `resident` memory. Returns the total for the input, and the most that the log adds.
+    /// Extrapolates from `resident`. Returns the memory needed for the whole input, and the worst-case extra for the log.
     fn estimate(&self, resident: u64) -> (u64, u64) {
         let consumed = self.consumed.get();
         let used = resident.saturating_sub(self.baseline);

@@ -9,10 +9,10 @@ use crate::store::Footprint;
 
 const MIB: u64 = 1 << 20;
 
-/// The memory of a busy node without data. Only estimates use it.
+/// Estimated baseline memory of a busy node with an empty store.
 const BASE_BYTES: u64 = 32 * MIB;
 
-/// The same for an idle node.
+/// Estimated baseline memory of an idle node.
 const IDLE_BYTES: u64 = 16 * MIB;
 
 /// Bounds on the memory needed per 100 bytes of store size. The allocator rounds sizes up by at most a quarter. Empty keys
@@ -23,7 +23,8 @@ const MAX_COST_PERCENT: u64 = 250;
 /// The stack and the partly used pages of a worker that [caches nothing](super::allocator).
 const WORKER_BYTES: u64 = MIB / 2;
 
-/// A data directory holds two snapshots, a log as long as one of them, and at times the next snapshot.
+/// Peak data directory size as a multiple of the store size: two snapshots, a snapshot-sized log, and a snapshot in
+/// progress.
 const COPIES_ON_DISK: u64 = 4;
 
 /// One measurement.
@@ -31,7 +32,7 @@ const COPIES_ON_DISK: u64 = 4;
 pub(super) struct Reading {
     pub(super) limit: u64,
     pub(super) workers: usize,
-    /// The process, its sockets, and the files on tmpfs.
+    /// Memory used by the process, its sockets, and files on tmpfs.
     pub(super) resident: u64,
     /// The part of `resident` held by running requests and by copies of the store.
     pub(super) transient: u64,
@@ -41,8 +42,8 @@ pub(super) struct Reading {
     pub(super) files: u64,
     /// Whether those files grow with the store.
     pub(super) has_data_on_tmpfs: bool,
-    /// Other processes in the cgroup. They delay only large requests, so running a tool never costs history or blocks
-    /// writes.
+    /// Memory used by other processes in the cgroup. It only delays large requests, so running a tool never shrinks the
+    /// history or blocks writes.
     pub(super) other_processes: u64,
     pub(super) store: Footprint,
 }
@@ -64,13 +65,13 @@ pub(crate) const fn allocated(store_bytes: u64) -> u64 {
     (store_bytes / 100).saturating_mul(MIN_COST_PERCENT)
 }
 
-/// Estimates the limit with which a node accepts writes to this store.
+/// Estimates the memory limit that a node needs to accept writes to this store.
 pub(crate) const fn needed_limit(store: Footprint) -> u64 {
     limit_for(allocated(store.size()).saturating_add(store.deletion + BASE_BYTES))
 }
 
-/// Estimates whether a node can load this store, and accepts writes once it has compacted the history. The figure for an
-/// idle node gives the capacities that docs/sizing.md measures.
+/// Estimates whether a node can load this store and, after compacting its history, accept writes. Uses the idle baseline,
+/// which matches the capacities measured in docs/sizing.md.
 pub(crate) const fn can_serve(limit: u64, store: Footprint) -> bool {
     let fixed = store.deletion.saturating_add(IDLE_BYTES);
     let for_loading = allocated(store.size()).saturating_add(fixed + headroom(limit) / 4);
@@ -78,7 +79,7 @@ pub(crate) const fn can_serve(limit: u64, store: Footprint) -> bool {
     for_loading <= limit && for_writes <= limit
 }
 
-/// Estimates the memory after `remaining` more bytes of snapshots and entries, if `loaded` bytes have taken `used`.
+/// Estimates the memory use after loading `remaining` more bytes, given that the first `loaded` bytes needed `used`.
 pub(super) fn extrapolate(used: u64, loaded: u64, remaining: u64) -> u64 {
     let percent = (100 * used / loaded.max(MIB)).max(MIN_COST_PERCENT);
     used.saturating_add((remaining / 100).saturating_mul(percent))
@@ -118,20 +119,21 @@ impl Reading {
 
     /// Resident memory, plus the reserves for deleting all keys and for the next snapshot on tmpfs.
     const fn committed(&self) -> i64 {
-        // A snapshot cannot be delayed, so it needs its memory however long the log has become.
+        // Snapshots cannot be delayed, so always reserve space for the next one, whatever the log's size.
         let next_snapshot = if self.has_data_on_tmpfs { self.store.size() } else { 0 };
         (self.resident + self.store.deletion + next_snapshot).cast_signed()
     }
 
-    /// The memory that limits the store's growth. It excludes what the headroom pays for: running requests, and up to a
-    /// quarter of the headroom for connections and threads.
+    /// The memory use that limits the store's growth. Excludes what is charged to the headroom: running requests, plus
+    /// connections and threads up to a quarter of the headroom.
     fn long_lived(&self) -> i64 {
         let threads = self.workers.saturating_sub(affordable_workers(self.limit)) as u64 * WORKER_BYTES;
         let in_headroom = self.transient + (self.connections + threads).min(headroom(self.limit) / 4);
         self.committed() - in_headroom.cast_signed() + self.file_reserve().cast_signed()
     }
 
-    /// What the data directory can add besides the next snapshot. Even an empty store has a log of an eighth of the limit.
+    /// Reserve for the data directory's growth on tmpfs, excluding the next snapshot. Even with an empty store, the log
+    /// can reach an eighth of the limit.
     const fn file_reserve(&self) -> u64 {
         if !self.has_data_on_tmpfs {
             return 0;
@@ -144,8 +146,7 @@ impl Reading {
         self.resident.saturating_sub(self.transient + self.connections + self.files + BASE_BYTES)
     }
 
-    /// The size to which the store can grow, as the quota counts it. It is an estimate while much memory is left, and
-    /// becomes exact as the store approaches it.
+    /// The maximum store size, measured the same way as the quota. The estimate becomes exact as the store fills up.
     pub(super) fn capacity(&self) -> u64 {
         let size = self.store.size();
         let measured = 100 * (self.of_store() + self.store.deletion) / size.max(BASE_BYTES);
@@ -157,7 +158,7 @@ impl Reading {
         size.saturating_add_signed(available / percent.cast_signed() * 100)
     }
 
-    /// The limit with which a node that has stopped after `loaded` bytes gets through `remaining` more.
+    /// The memory limit needed to load `remaining` more bytes, for a node that stalled after `loaded` bytes.
     pub(super) fn needed_limit(&self, loaded: u64, remaining: u64) -> u64 {
         limit_for(extrapolate(self.resident + self.store.deletion, loaded, remaining))
     }
@@ -207,10 +208,10 @@ impl Reading {
         pinned.saturating_add_signed(self.watermarks().copies - self.committed()).max(MIB)
     }
 
-    /// The bytes by which further writes may make the store larger, if its size may reach `ceiling`.
+    /// How many bytes new writes may add to the store, given a maximum size of `ceiling`.
     pub(super) fn for_writes(&self, ceiling: u64) -> u64 {
         let in_store = ceiling.min(self.capacity()).saturating_sub(self.store.size());
-        // A running write is also in the log and in the buffers for the peers.
+        // Divide by three, because an in-flight write is also held in the log and in the peers' send buffers.
         in_store.min(self.spare().max(0).cast_unsigned() / 3)
     }
 }

@@ -34,7 +34,7 @@ const BUFFER_BYTES: u64 = 16 * MIB;
 /// How long the store must stay full before writes are refused instead of delayed.
 const FULL_AFTER: Duration = Duration::from_secs(1);
 
-/// The store must wait for memory for this long before the node counts as too small.
+/// How long the store must be blocked on memory before the node is declared too small.
 const TOO_SMALL_AFTER: Duration = Duration::from_secs(2);
 
 /// State carried between rounds. Each `…_freed` field is the total that the store had freed when that action last ran.
@@ -85,7 +85,7 @@ impl Memory {
         }
     }
 
-    /// Returns all memory that holds no data to the system. Returns `None` if the store is not available.
+    /// Defragments the heap and returns free memory to the kernel. Returns `None` if the store is unavailable.
     pub(crate) async fn defragment(&self, node: &NodeHandle<Store>) -> Option<()> {
         self.move_values(node, 0).await
     }
@@ -106,7 +106,8 @@ impl Memory {
     }
 
     async fn carry_out(&self, node: &NodeHandle<Store>, plan: Relocation) -> Option<()> {
-        // The node discards a step while the store is busy with a slow entry, and the plan must survive that.
+        // Share the plan instead of moving it into the closure, which the node drops if the store is busy with a slow
+        // entry.
         let plan = Arc::new(Mutex::new(plan));
         loop {
             let plan = Arc::clone(&plan);
@@ -120,7 +121,7 @@ impl Memory {
                     return Some(());
                 }
             } else if self.activity.is_restoring.load(Relaxed) || node.status().await.is_none() {
-                // The plan pins old values, which must be freed before a snapshot loads.
+                // Give up, because the plan pins old values that must be freed before a snapshot loads.
                 return None;
             } else {
                 sleep(BUSY_PAUSE).await;
@@ -133,15 +134,15 @@ async fn release_compacted(node: &NodeHandle<Store>) {
     while node.maintain(Store::release_compacted).await == Some(true) {}
 }
 
-/// Makes the allocator return its free memory. By itself, it does that only during later allocations.
+/// Forces the allocator to release its free memory, which it otherwise does only during later allocations.
 async fn collect(node: &NodeHandle<Store>) {
     node.maintain(|_| mimalloc::collect(false)).await;
-    // Returning a lot of memory takes slow system calls.
+    // Use a blocking thread, because the system calls are slow when there is a lot to release.
     drop(spawn_blocking(|| mimalloc::collect(true)).await);
 }
 
 impl Rounds {
-    /// Frees memory if that is due, and returns a measurement from afterwards.
+    /// Frees memory if necessary, and returns an up-to-date measurement.
     async fn free(&mut self, memory: &Memory, node: &NodeHandle<Store>) -> Option<Reading> {
         let mut reading = memory.read()?;
         let copies = &memory.activity.copies;
@@ -156,13 +157,14 @@ impl Rounds {
             let resident_before = reading.resident;
             collect(node).await;
             reading = memory.read()?;
-            // A copy of the store can still have the freed data.
+            // Only mark the collection as done once it stops releasing memory and no copy of the store still pins freed
+            // data.
             if copies.kept() == 0 && reading.resident + MIB > resident_before {
                 self.collected_freed = self.checked_freed;
                 self.collected_resident = resident_before;
             }
         }
-        // A moved value would exist twice while a copy has it.
+        // Do not defragment while copies of the store exist, because moving a shared value would duplicate it.
         if copies.is_empty()
             && let Some(min_gain) = self.min_gain(copies.freed(), &reading)
         {
@@ -220,7 +222,7 @@ impl Rounds {
 
     fn publish(&mut self, memory: &Memory, reading: &Reading) {
         let now = Instant::now();
-        // Waiting for memory that copies pin does not count, because they will be dropped.
+        // Ignore a stall while copies of the store pin memory, because they will be dropped.
         if !memory.activity.memory.is_waiting() || memory.activity.copies.kept() > MIB {
             self.applied_at = now;
         }

@@ -4,10 +4,11 @@ pub(crate) use kv_client::system_memory::{
     Cgroup, Charges, available, is_on_tmpfs, limit, limit_in, resident,
 };
 
-/// Huge pages make writes faster, and cost too much once a process has less than this to spare.
+/// The minimum spare memory for using huge pages, which speed up writes but waste memory.
 pub(super) const HUGE_PAGE_BYTES: u64 = 512 << 20;
 
-/// With huge pages, a small block takes 2 MiB, and the kernel fills the gaps that the allocator has returned.
+/// Disables transparent huge pages. With them, a small block can occupy 2 MiB, and the kernel repopulates ranges that the
+/// allocator has released.
 pub(super) fn disable_huge_pages() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {

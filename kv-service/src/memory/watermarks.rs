@@ -11,10 +11,10 @@
 //! The last quarter covers what no measurement shows: the binary's own pages, dirty page cache, and growth between two
 //! measurements.
 
-/// The part of the headroom that does not depend on the limit. Half of it serves the largest requests.
+/// The fixed part of the headroom. Half of it is for the largest requests.
 const FIXED_HEADROOM_BYTES: u64 = 48 << 20;
 
-/// Includes a sixteenth of the limit, because Raft's buffers and heap fragmentation grow with the limit.
+/// A fixed amount plus a sixteenth of the limit, because Raft's buffers and heap fragmentation grow with the limit.
 pub(super) const fn headroom(limit: u64) -> u64 {
     let usual = FIXED_HEADROOM_BYTES + limit / 16;
     if usual < limit / 2 { usual } else { limit / 2 }
@@ -25,7 +25,7 @@ pub(super) const fn limit_for(used: u64) -> u64 {
     (used.saturating_add(FIXED_HEADROOM_BYTES) / 15).saturating_mul(16)
 }
 
-/// In bytes, ascending. Each field describes what happens above that level.
+/// Thresholds in bytes, in ascending order. Each field's comment says what happens above it.
 pub(super) struct Watermarks {
     /// Free memory goes back to the kernel immediately.
     pub(super) pressure: i64,
@@ -35,7 +35,8 @@ pub(super) struct Watermarks {
     pub(super) copies: i64,
     /// Large requests and responses wait, as do writes that grow the store.
     pub(super) requests: i64,
-    /// Replaces `entries` while copies pin much memory. They are dropped soon, so waiting avoids `exhausted`.
+    /// Replaces `entries` while copies of the store pin a lot of memory. They will be dropped soon, so pausing early
+    /// avoids reaching `exhausted`.
     pub(super) entries_with_copies: i64,
     /// Client data that cannot be delayed is refused.
     pub(super) exhausted: i64,

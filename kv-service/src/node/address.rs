@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use raft_net::connector::UNIX_PREFIX;
 
-/// An address in the form `host:port` or `unix://path`. Two addresses are equal only if their texts are equal.
+/// An address in the form `host:port` or `unix://path`. Addresses are compared as strings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address(pub(crate) String);
 
@@ -19,7 +19,7 @@ pub struct AddressError {
 }
 
 impl Address {
-    /// An empty item of a list on the command line. The parser of the command line removes these items.
+    /// Placeholder for an empty item in a command-line list. The argument parser filters these out.
     pub(crate) const BLANK: Self = Self(String::new());
 
     /// Returns the address as text, in the form `host:port`.
@@ -37,7 +37,7 @@ impl Address {
             || (port == "0" && self.socket_path().is_none())
     }
 
-    /// Whether only programs on the same machine can connect to the address.
+    /// Whether the address is reachable only from this machine.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
         let (host, _port) = self.parts();
@@ -46,7 +46,7 @@ impl Address {
             || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
 
-    /// Replaces a wildcard by the loopback address, which is where a connection to the wildcard ends.
+    /// Replaces a wildcard host with the loopback address, which is what dialling a wildcard actually reaches.
     #[cfg(feature = "server")]
     pub(crate) fn reachable(&self) -> Self {
         match self.0.parse::<SocketAddr>() {

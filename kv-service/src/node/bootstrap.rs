@@ -4,9 +4,9 @@
 //! Nodes learn about each other through *greetings*, handshakes on the peer port that work without membership. The
 //! *listed* nodes are those in `--join` or `--initial-cluster`.
 //!
-//! [`decision`] has all rules, and performs no I/O. [`contacts`] collects the other nodes' responses for it, and
-//! [`reason`] explains its results. [`join_cluster`] carries out the decision for a node without a cluster, and
-//! [`member`] for a node that has one. [`survivors`] keeps checking, while the node runs, that no other member was
+//! [`decision`] contains all the rules and does no I/O. [`contacts`] collects its input from the other nodes, and
+//! [`reason`] turns its results into messages. The decision is carried out by [`join_cluster`] for a new node and by
+//! [`member`] for an existing member. While the node runs, [`survivors`] keeps checking that no other member was
 //! recovered as a new cluster.
 
 mod contacts;
@@ -39,15 +39,14 @@ use reason::Reason;
 pub(crate) use rules::Rules;
 pub(crate) use survivors::{Ended, RecoveredLearner, SurvivorSearch};
 
-/// The interval at which a node logs again why it still waits.
+/// How often a waiting node repeats the reason in its log.
 const REMINDER: Duration = Duration::from_secs(5);
 
-/// Members drop connections while they finish a takeover and load the store, so an unresponsive peer is not reported
-/// for this long.
+/// Grace period before reporting an unresponsive peer during a takeover, when members drop connections while they finish
+/// converting and load the store.
 const TAKEOVER_GRACE: Duration = Duration::from_secs(15);
 
-/// Publishes the reason why this node does not serve requests. The node's status shows the reason. The value
-/// is `None` while the node serves requests.
+/// Publishes why this node is not serving requests, for display in its status. `None` while it is serving.
 pub(crate) type Note = watch::Sender<Option<String>>;
 
 /// A running node without a cluster.
@@ -59,7 +58,7 @@ pub(crate) struct Newcomer {
     pub(crate) peers: Peers,
     /// See [`Directory::Identified`].
     pub(crate) creates_at_once: bool,
-    /// The newest version that the node allows for a cluster that it creates.
+    /// The highest cluster version at which this node may create a cluster.
     pub(crate) newest_version: u32,
 }
 
@@ -74,7 +73,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: Node
     let mut wait_logger = WaitLogger::new(note, words, Origin::Flags);
     let mut first_caller = None;
     loop {
-        // A caller counts even after its calls have ended, because they also end when its cluster removes the member.
+        // Remember the first peer that dialled us even if it stops: its cluster may merely have removed the old member.
         first_caller = first_caller.or_else(|| peers.foreign_caller());
         let caller = first_caller.as_ref().map(|first| (&first.caller, first.cluster_id, first.expected));
         let directory = Directory::Identified { creates_at_once, caller };
@@ -104,8 +103,7 @@ async fn found<M: StateMachine>(node: &NodeHandle<M>, configuration: Configurati
     let mut observed = node.observe();
     tokio::select! {
         founded = node.initialize(configuration) => match founded {
-            // A member of another cluster has contacted this node before `initialize` ran. The node
-            // then belongs to that cluster.
+            // `AlreadyInitialized` means that an existing cluster contacted this node first, and the node has joined it.
             Ok(_) | Err(ProposeError::AlreadyInitialized { .. }) => {}
             Err(error) => tracing::warn!(%error, "cannot create a cluster"),
         },
@@ -139,7 +137,7 @@ impl<'a> WaitLogger<'a> {
         };
         let text = reason.explain(self.words, self.origin);
         let still = if is_repeated { "still " } else { "" };
-        // An unresponsive node is normal at first, because the nodes do not start at the same moment.
+        // Do not warn about an unresponsive peer the first time, because nodes rarely start simultaneously.
         match reason.is_usual() || !is_repeated && matches!(reason, Reason::Silent { .. }) {
             true => tracing::info!("{still}waiting: {text}"),
             false => tracing::warn!("{still}waiting: {text}"),

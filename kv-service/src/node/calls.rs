@@ -7,13 +7,13 @@
 //! ```
 //! From minor version 1 of the peer protocol on, each head ends with the CRC-32 of its tail (little-endian).
 //!
-//! Calls to a peer share a main stream. While it has a backlog, calls without a payload use a bypass stream. The
-//! transport finds the peer and checks its id. The call id 0 is a ping, with which the caller detects a dead connection.
-//! A ping can wait behind a large request, so the receiver sends [`PROGRESS`] while bytes keep arriving, and while it
-//! is too busy to read. An idle stream gets pings too, so that it is replaced before a write needs it.
+//! Calls to a peer share a main stream. While that stream is backlogged, calls without a payload use a separate bypass
+//! stream. The transport locates the peer and verifies its id. Callers detect dead connections with pings (call id 0),
+//! even on idle streams, so that a dead stream is replaced before a write needs it. Because a ping can queue behind a
+//! large request, the receiver sends [`PROGRESS`] frames while it is receiving data or is too busy to read.
 //!
-//! A node that stops ends each stream with a [`GOODBYE`]. Its head is the id of the last request that the node has
-//! started (8 bytes, little-endian), so the caller can repeat all later requests at another node.
+//! On shutdown, a node ends each stream with a [`GOODBYE`] frame whose head holds the id of the last request it started
+//! (8 bytes, little-endian). The caller can safely retry all later requests on another node.
 
 mod caller;
 pub(crate) mod forward;
@@ -31,43 +31,43 @@ pub(crate) use server::{Handler, Origin, Responder, Server};
 
 const PING: u64 = 0;
 
-/// The start of the last frame of a stream. Older releases ignore it, like any ping response.
+/// Marks the last frame of a stream. Older releases ignore it as a ping response.
 const GOODBYE: AnswerStart = (PING, Verdict::Unknown);
 
-/// The start of a frame that shows the caller that its bytes arrive. It is also the first frame of a peer's stream, where
-/// it announces that the node accepts a bypass stream. Releases up to 0.1.4 take it for the response to a ping. They never
-/// send it, and would close the main stream when a second one opens.
+/// Marks a keepalive frame, which tells the caller that its data is arriving. It is also sent first on each peer stream
+/// to advertise bypass support. Releases up to 0.1.4 treat it as a ping response and never send it; they would close the
+/// main stream if a second one opened.
 const PROGRESS: AnswerStart = (PING, Verdict::Done { committed: None });
 
 /// A main stream has a backlog when more than this many payload bytes await a response. Sending them takes half a
 /// second at 1 Mbit/s.
 const MAIN_STREAM_BYTES: usize = 64 << 10;
 
-/// A request or an answer of the application.
+/// An application-level request or response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Message {
     pub(crate) head: Bytes,
     pub(crate) tail: Bytes,
 }
 
-/// The start of the head of a request.
+/// The prefix of a request's head: the call id and the caller's cluster.
 type RequestStart = (u64, Option<ClusterId>);
 
-/// The start of the head of an answer.
+/// The prefix of a response's head: the call id and the verdict.
 type AnswerStart = (u64, Verdict);
 
-/// How a node has handled a request. The order of the variants is part of the protocol.
+/// The outcome of a request. The variant order is part of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Verdict {
-    /// The request has no effect. The caller can repeat it later, or at another node.
+    /// The request had no effect. The caller can retry it later or on another node.
     Retry,
-    /// The request may have an effect, but the node does not know its outcome.
+    /// The request may or may not have taken effect.
     Unknown,
-    /// The answer is final. `committed` is the entry that the node has appended and committed for the request.
+    /// The response is final. `committed` is the log entry committed for the request, if any.
     Done { committed: Option<EntryId> },
 }
 
-/// The answer to a call.
+/// The response to a call.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
     pub(crate) verdict: Verdict,

@@ -1,4 +1,4 @@
-//! The data directory contains the identity of a node, and everything that the node must not lose.
+//! The data directory, which holds a node's identity and all its durable state.
 //!
 //! ```text
 //! DIR/  LOCK    held while the node runs
@@ -89,7 +89,7 @@ pub(crate) enum Peers {
 }
 
 impl Peers {
-    /// The peers of a node with the peer address `own` and the addresses `join` in its `--join` list.
+    /// Returns `Listed` if the `--join` list contains any address other than this node's `own`.
     pub(crate) fn among(join: &[impl ToString], own: &str) -> Self {
         if join.iter().any(|address| address.to_string() != own) { Self::Listed } else { Self::Unknown }
     }
@@ -105,7 +105,7 @@ pub(crate) struct Opened<F: Fs = StdFs> {
     snapshots: SnapshotFiles<F>,
 }
 
-/// The problems in the directory that were found and repaired. The node logs these problems.
+/// Problems found and repaired while opening the directory, kept for logging.
 pub(crate) struct Findings {
     log: RecoveryReport,
     snapshots: raft_snapshot::OpenReport,
@@ -125,8 +125,7 @@ impl DataDirectory {
         Ok(directory)
     }
 
-    /// Whether a node uses the directory at `path` now. Changes nothing, but holds a shared lock for a
-    /// moment.
+    /// Whether a running node has locked the directory at `path`. Changes nothing, but briefly takes a shared lock.
     pub(crate) fn is_in_use(path: &Path) -> io::Result<bool> {
         is_locked(&path.join(LOCK))
     }
@@ -143,7 +142,7 @@ impl DataDirectory {
     }
 }
 
-/// Returns the file with a shared lock, or `None` if it does not exist.
+/// Opens the file and takes a shared lock on it. Returns `None` if it does not exist.
 pub(crate) fn lock_shared(path: &Path) -> Result<Option<File>, TryLockError> {
     match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -154,7 +153,7 @@ pub(crate) fn lock_shared(path: &Path) -> Result<Option<File>, TryLockError> {
 
 pub(crate) fn is_locked(path: &Path) -> io::Result<bool> {
     match lock_shared(path) {
-        // A starting child process can have a copy of the file, so closing it does not always unlock it.
+        // Unlock explicitly. Closing is not enough if a newly forked child process still holds a copy of the descriptor.
         Ok(file) => file.map_or(Ok(()), |file| file.unlock()).map(|()| false),
         Err(TryLockError::WouldBlock) => Ok(true),
         Err(TryLockError::Error(error)) => Err(error),
@@ -168,8 +167,7 @@ impl<F: Fs> DataDirectory<F> {
         make_directory(&fs, path)?;
         let file = path.join(LOCK);
         let lock = fs.lock(&file).or_else(|error| match error.kind() {
-            // Another process may be running `is_in_use`, which holds the lock briefly. The node
-            // retries once, so that this brief lock does not make the start fail.
+            // Retry once, because another process may be briefly holding the lock in `is_in_use`.
             io::ErrorKind::WouldBlock => {
                 thread::sleep(LOCK_PAUSE);
                 fs.lock(&file)
@@ -316,8 +314,8 @@ impl<F: Fs> Opened<F> {
         while self.snapshots.step() {}
     }
 
-    /// Returns the parts with which a node starts. The log can write before `disk_space::run` first sets its
-    /// reserve, so the space of the next snapshot is reserved here.
+    /// Returns the recovered state, the log and the snapshot store. Also reserves disk space for the next snapshot,
+    /// because the log may write before `disk_space::run` first does so.
     pub(crate) fn into_stores(mut self) -> (Recovered, SegmentedLog<F>, SnapshotFiles<F>) {
         let reserve = self.log.reserve();
         reserve.set(self.snapshot_bytes());
@@ -328,7 +326,6 @@ impl<F: Fs> Opened<F> {
 }
 
 impl Findings {
-    /// Writes log messages about the problems that were found in the data directory.
     pub(crate) fn trace(&self) {
         for damaged in &self.snapshots.damaged {
             tracing::warn!("ignored a corrupt snapshot: {damaged}");
@@ -370,9 +367,8 @@ impl fmt::Display for Findings {
     }
 }
 
-/// Creates the directory and its parents, and makes their directory entries durable. The entries of existing
-/// directories are also synced, because the process that created these directories may have been killed before it
-/// synced them.
+/// Creates the directory and its parents, and fsyncs every ancestor. That includes existing ones, because the process
+/// that created them may have been killed before its fsync.
 fn make_directory<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
     const REMEDY: &str = "choose a --dir that this user can create or write to";
     fs.create_dir_all(path).map_err(failed("create the directory", path, REMEDY))?;
@@ -389,8 +385,8 @@ fn make_directory<F: Fs>(fs: &F, path: &Path) -> Result<(), FolderError> {
     Ok(())
 }
 
-/// Creates the callbacks (sinks) for a program that changes a directory without running its node. The returned
-/// receiver gets the errors of the log and of the snapshot store.
+/// Creates the callbacks (sinks) for modifying a directory offline. Log and snapshot errors are delivered to the returned
+/// receiver.
 pub(crate) fn error_sinks() -> (Sinks, Receiver<StoreError>) {
     let (log_errors, errors) = channel();
     let snapshot_errors = log_errors.clone();

@@ -6,9 +6,9 @@
 //! cluster refuses writes that can make the store larger, but accepts deletes. Snapshots then
 //! shorten the log until enough space is free.
 //!
-//! The log preallocates files, but leaves space for the next snapshot. Otherwise, the log could fill a small
-//! disk permanently, because the snapshot that would shorten the log would not fit. Deletes can fill the disk
-//! too, because each takes a page of the log. So the log waits for a snapshot before it takes that space.
+//! The log preallocates files, but leaves space for the next snapshot. Otherwise, it could fill a small disk permanently,
+//! because the snapshot needed to truncate it would not fit. Even deletes consume a log page each, so the log waits for a
+//! snapshot instead of using the reserved space.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,24 +24,23 @@ use tokio::time::Instant;
 use super::data_dir::SNAPSHOTS;
 use super::poller::Poller;
 
-/// The time between two measurements of a busy node.
+/// The interval between measurements while the node is busy.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The time between two measurements while space [is ample](is_ample).
 const AMPLE_PAUSE: Duration = Duration::from_millis(500);
 
-/// More than a node writes in [`AMPLE_PAUSE`].
+/// Upper bound on how much a node can write in [`AMPLE_PAUSE`].
 const AMPLE_BYTES: u64 = 4 << 30;
 
-/// The time between two snapshots that are taken to free space, unless the log needs the space sooner.
+/// The interval between snapshots taken to free space, unless the log needs space urgently.
 const SNAPSHOT_PAUSE: Duration = Duration::from_secs(5);
 
-/// The maximum time by which transfers to peers delay a snapshot that is taken to free space.
+/// How long snapshot transfers may postpone a snapshot that would free space.
 const MAX_DELAY: Duration = Duration::from_secs(600);
 
-/// The disk space that the log leaves free while the node waits for the replacement of a lost
-/// snapshot. The size of the replacement is unknown, so this value is a guess. If more than this is
-/// free, one more preallocated log file is unlikely to take space that the snapshot needs.
+/// Disk space to keep free while waiting for a replacement for a lost snapshot. This is a guess, since the size is
+/// unknown. With more than this free, one more preallocated segment is unlikely to crowd out the snapshot.
 const RESERVE_FOR_REPLACEMENT: u64 = 4 << 30;
 
 /// Measures the free disk space at intervals, and reports to the node whether space is low. Returns
@@ -55,12 +54,12 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
         let was_low = space.is_low();
         let mut fits = false;
         if status.raft.disk_is_full || status.failed_snapshots > 0 {
-            // Another process may have filled the disk.
+            // Measure again, because another process may have filled the disk.
             cache.expire();
         }
         match cache.read(&fs, &dir, status.next_snapshot_bytes).await {
             Ok(FreeSpace { max_free, reusable, .. }) => {
-                // A file system without a size limit has the largest possible free space.
+                // Saturate, because a file system with no size limit reports the maximum value.
                 let available = max_free.saturating_add(reusable);
                 log.set(match status.raft.has_lost_snapshot() {
                     true => RESERVE_FOR_REPLACEMENT,
@@ -79,8 +78,8 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
             report(&dir, space.is_low());
             node.set_low_on_room(space.is_low()).await;
         }
-        // The log waits only for a snapshot that can free space. Otherwise it gets one segment at a time,
-        // because the entries in that segment can make a snapshot useful.
+        // Make the log wait only if a snapshot could free space. Otherwise, allow it one more segment at a time, since
+        // new entries may make a snapshot worthwhile.
         let (applied, covered) = (status.applied.index, status.raft.snapshot.index);
         let has_new_entries = applied > covered;
         let is_restoring = applied < covered && covered <= status.raft.durable_index;
@@ -106,40 +105,40 @@ pub(crate) async fn run<M: StateMachine>(fs: impl Fs, dir: PathBuf, node: NodeHa
 /// has space for its expected size.
 const fn may_succeed(failures: u64, fits: bool) -> bool {
     match failures {
-        // After deletes, the snapshot can be much smaller than expected.
+        // Always try once, because deletes can make the snapshot much smaller than expected.
         0 => true,
         // A single failure can be temporary.
         1 => fits,
-        // The expected size is probably too low.
+        // Repeated failures suggest that the size estimate is too low.
         _ => false,
     }
 }
 
-/// The reasons for and against a snapshot that frees space.
+/// Inputs for deciding whether to take a snapshot to free space.
 #[derive(Clone, Copy, Debug, Default)]
 struct Demand {
     is_full: bool,
     /// Whether the log has run out of segments.
     is_urgent: bool,
-    /// Whether the last snapshot has failed.
+    /// Whether the last snapshot failed.
     has_failed: bool,
-    /// Whether a peer is getting a snapshot from this node.
+    /// Whether this node is sending a snapshot to a peer.
     is_sending: bool,
-    /// Whether this node is getting a snapshot from its leader.
+    /// Whether this node is receiving a snapshot from the leader.
     is_receiving: bool,
 }
 
 /// Decides when the node takes a snapshot to free space.
 ///
-/// On a full disk, the node removes all entries that a new snapshot covers. A peer that is getting the previous
-/// snapshot would then need the new one too. So a transfer delays the snapshot, unless it is urgent.
+/// On a full disk, the node discards all entries covered by a new snapshot, so a peer still receiving the previous
+/// snapshot would need the new one too. Non-urgent snapshots therefore wait for transfers to finish.
 struct SnapshotPacer {
-    /// The end of the pause after the last snapshot.
+    /// The earliest time for the next non-urgent snapshot.
     next_at: Instant,
-    /// The end of the pause after the last transfer. In this pause, the peer gets the later entries.
+    /// End of the grace period after an outgoing transfer, which lets the peer catch up on later entries.
     quiet_at: Instant,
-    /// The end of the pause after the last transfer to this node. In this pause, the leader can resume it,
-    /// unless repeated failures have made its backoff longer.
+    /// When an interrupted incoming transfer is considered abandoned. The leader should resume it before then, unless
+    /// repeated failures have lengthened its backoff.
     abandoned_at: Instant,
 }
 
@@ -161,7 +160,8 @@ impl SnapshotPacer {
                 self.next_at = self.next_at.max(now);
                 return false;
             }
-            // Another attempt would fill the disk, and a transfer to this node would then have to start again.
+            // Wait for any incoming transfer, because another attempt would fill the disk and force that transfer to
+            // restart.
             Demand { has_failed: true, .. } => self.abandoned_at.clamp(self.next_at, latest),
             Demand { is_urgent: true, .. } => now,
             _ => self.quiet_at.clamp(self.next_at, latest),
@@ -236,11 +236,11 @@ impl DiskSpace {
         self.margin.is_some()
     }
 
-    /// Whether the node should take its next snapshot now, so that it does not become low on space first.
+    /// Whether to take the next snapshot early, before disk space runs low.
     ///
-    /// In a large store, a regular snapshot is due when the log has grown by `newest`. The node decides once
-    /// for each snapshot, at half of this growth. In the second half, the log can take up to `newest` more
-    /// bytes, and `needed` grows to twice `newest`.
+    /// In a large store, a regular snapshot is due once the log has grown by `newest` bytes. This check fires once per
+    /// snapshot, halfway to that point. From there, the log can use up to `newest` more bytes and `needed` grows to twice
+    /// `newest`, hence the factor of three.
     const fn is_tight_at_halfway(&self, free: u64, Sizes { newest, needed }: Sizes) -> bool {
         let halfway = newest + newest / 2;
         // Under heavy load, the log can be past halfway when the newest snapshot is published.
@@ -251,11 +251,9 @@ impl DiskSpace {
     /// Decides whether disk space is low, given the `free` bytes and the bytes `needed` for the
     /// next snapshot.
     ///
-    /// The decision includes a safety margin, because the log and the snapshot can both grow before the next
-    /// measurement, and more writes may be in flight. The margin is four times the growth of `needed` since
-    /// the last measurement. The margin is capped at half of `needed`. Without the cap, it would be far too
-    /// large while the node replays its log, which grows the store much faster than clients can. While space
-    /// is low, the margin stays fixed, so that `is_low` does not flip with each write.
+    /// A safety margin allows for in-flight writes and for growth before the next measurement. It is four times the
+    /// growth of `needed` since the last measurement, capped at half of `needed` because log replay grows the store much
+    /// faster than clients can. The margin is frozen while space is low, so that `is_low` does not flap.
     fn measured(&mut self, free: u64, sizes @ Sizes { needed, .. }: Sizes) {
         let growth = needed.saturating_sub(self.last.needed);
         let margin = self.margin.unwrap_or((growth * 4).min(needed / 2));

@@ -24,7 +24,7 @@ pub enum StartError {
     Recovery {
         /// The data directory.
         dir: PathBuf,
-        /// What has failed.
+        /// The underlying error.
         source: raft_core::state_machine::ApplyError,
     },
     /// The port is in use, or the address does not belong to this machine.
@@ -32,14 +32,14 @@ pub enum StartError {
         "cannot listen on {address} ({port} port): {source}; {}", listen_remedy(.source.kind(), port)
     )]
     Listen {
-        /// The kind of the port: "client", "peer" or "metrics".
+        /// Which port: "client", "peer" or "metrics".
         port: &'static str,
         /// The address on which the node cannot listen.
         address: Address,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The cluster has a later version of the application than this binary.
+    /// The cluster runs a newer application version than this binary supports.
     #[error("data directory {}: {reason}", dir.display())]
     #[non_exhaustive]
     OldApplication {
@@ -48,7 +48,7 @@ pub enum StartError {
         /// Both versions, and what to do.
         reason: String,
     },
-    /// The types of the application would misread the data in the directory.
+    /// The application's types have changed and would misread the stored data.
     #[error("data directory {}: {reason}", dir.display())]
     #[non_exhaustive]
     ChangedTypes {
@@ -82,7 +82,7 @@ pub enum StartError {
         dir: PathBuf,
         /// The id of the node in the directory.
         id: NodeId,
-        /// The name that the configuration contains for the node in the directory.
+        /// The member name recorded in the directory.
         found: String,
         /// The name on the command line.
         expected: String,
@@ -125,10 +125,10 @@ pub enum StartError {
     Join {
         /// The path of the data directory.
         dir: PathBuf,
-        /// What prevents it, and what the operator can do.
+        /// The cause, and what the operator can do.
         reason: String,
     },
-    /// The cluster of the data directory was recovered without this node.
+    /// The data directory belongs to a cluster that was recovered without this node.
     #[error("data directory {}: {reason}", dir.display())]
     #[non_exhaustive]
     Superseded {
@@ -141,7 +141,7 @@ pub enum StartError {
     #[error("--force-new-cluster: {reason}")]
     #[non_exhaustive]
     NotForced {
-        /// What prevents it, and what the operator can do.
+        /// The cause, and what the operator can do.
         reason: String,
     },
     /// The consensus module cannot start.

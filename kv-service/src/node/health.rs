@@ -6,8 +6,8 @@ use std::time::Duration;
 use raft_core::configuration::Configuration;
 use raft_core::types::{LogIndex, NodeId};
 
-/// Entries are stalled after this time without progress, or after five election timeouts if they are longer. A client
-/// with the default timeout has then given up.
+/// Replication is considered stalled after this long without progress, or five election timeouts if that is longer. By
+/// then, a client with the default timeout has given up.
 pub(crate) const STALL_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +40,7 @@ pub(crate) enum ProblemKind {
     Stopped,
     NoLeader,
     SnapshotFails,
-    /// The leader reports that its entries do not commit, or that a member holds the version back.
+    /// The leader reports that entries are not committing, or that a member is blocking a version upgrade.
     ClusterStuck,
     CommandTooNew,
 }
@@ -50,7 +50,7 @@ impl ProblemKind {
         Problem { kind: self, message: message.into() }
     }
 
-    /// The name in the status and in the metrics, on which programs and alerts rely.
+    /// The identifier shown in the status and metrics. Scripts and alerts depend on it.
     pub(crate) const fn code(self) -> &'static str {
         match self {
             Self::NotMember => "not_member",
@@ -89,7 +89,8 @@ pub(crate) enum NetworkFault {
 }
 
 impl NetworkFault {
-    /// One failed connection is worth a report only if writes are stalled.
+    /// Looks for a fault in the Raft status. A failing connection is reported after [`STALL_TIME`], or at once if writes
+    /// are stalled.
     pub(crate) fn of(raft: &raft_core::Status, is_stalled: bool) -> Option<Self> {
         if raft.failed_to_replicate {
             return Some(Self::SteppedDown);
@@ -129,7 +130,7 @@ pub(crate) struct StallDetector {
 }
 
 impl StallDetector {
-    /// The caller sleeps for `interval` between two checks.
+    /// `interval` is how long the caller sleeps between checks.
     pub(crate) fn new(interval: Duration, election_timeout: Duration) -> Self {
         Self { interval, timeout: stall_timeout(election_timeout), waiting_at: None, waited: Duration::ZERO }
     }

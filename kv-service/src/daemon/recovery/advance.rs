@@ -22,7 +22,7 @@ use crate::node::data_dir::{DataDirectory, LOG, Opened, SNAPSHOTS, Transition, e
 use crate::store::Store;
 use crate::store::wall_clock::system_ms;
 
-/// Advances the store if the node was recovered since its last start.
+/// Advances the store's counters if the node was recovered since it last ran.
 pub(in crate::daemon) fn complete<F: Fs>(
     directory: &DataDirectory<F>,
     options: &LogOptions,
@@ -30,7 +30,7 @@ pub(in crate::daemon) fn complete<F: Fs>(
     for cluster_id in directory.recoveries()? {
         let (sinks, errors) = error_sinks();
         let opened = open_verified(directory, options, &sinks)?;
-        // An interrupted recovery has not created this cluster, or has not removed the other members.
+        // Skip a recovery that was interrupted before it created the cluster or removed the other members.
         let is_alone = opened.configuration().is_some_and(|configuration| configuration.members().len() == 1);
         if opened.cluster_id() == Some(cluster_id) && is_alone {
             if let Some(&index) = opened.recovered.damaged.first() {
@@ -55,12 +55,12 @@ fn advance<F: Fs>(
     let (applied, last) = (store.stats().applied_index, opened.recovered.last.index);
     if applied < last {
         return Err(
-            format!("the entries after {applied} are corrupt (expected entries through {last})").into()
+            format!("the entries after {applied} are corrupt (the log ends at entry {last})").into()
         );
     }
     let recovered = opened.configuration().ok_or("the node has no configuration")?;
-    // A lost member may have held the cluster version back for a trial upgrade. Resetting the survivor's supported
-    // version makes it report that version again, so that it can continue the trial.
+    // A lost member may have been holding back the cluster version for a trial upgrade. Reset the survivor's recorded
+    // `newest_version`, so that it has to report its version again and can continue the trial.
     let version = recovered.cluster_version();
     let members = recovered.members().iter().map(|own| Member { newest_version: version, ..own.clone() });
     let configuration = Configuration::new(version, members.collect())?;
@@ -79,8 +79,8 @@ fn advance<F: Fs>(
     Ok(())
 }
 
-/// Loads the snapshot of the entry `snapshot`, and applies all later entries. The node is the only voter, so all
-/// of its entries count as committed.
+/// Loads the snapshot that ends at `snapshot` and applies all later entries. The node is the only voter, so its whole log
+/// is considered committed.
 fn replay<F: Fs>(directory: &DataDirectory<F>, snapshot: EntryId) -> Result<Store, ApplyError> {
     let (fs, path, mut store) = (directory.fs(), directory.path(), Store::new());
     let snapshots = raft_snapshot::inspect(&path.join(SNAPSHOTS), fs, raft_snapshot::Options::default())?;
@@ -88,7 +88,7 @@ fn replay<F: Fs>(directory: &DataDirectory<F>, snapshot: EntryId) -> Result<Stor
     if let Some((_, mut state)) = intact.find(|(info, _)| info.meta.last == snapshot) {
         store.restore(&mut state)?;
     }
-    // The store refuses an entry that does not follow its state, so a corrupt entry cannot be skipped.
+    // Dropping read errors is safe: the store rejects gaps, so a corrupt entry cannot be silently skipped.
     for block in raft_log::inspect(&path.join(LOG), fs.clone())?.entries().flatten().flatten() {
         let next = store.stats().applied_index.next();
         if block.last_index() >= next {

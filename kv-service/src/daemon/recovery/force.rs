@@ -1,4 +1,4 @@
-//! Executes what the startup [`Plan`] says about `--force-new-cluster`, and records the flags for the next startup.
+//! Applies the startup [`Plan`]'s decision on `--force-new-cluster`, and records the flags for the next startup.
 
 use std::sync::Arc;
 

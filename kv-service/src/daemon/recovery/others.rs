@@ -18,7 +18,7 @@ use crate::node::Address;
 use crate::node::network::{anonymous, has_answered, is_idle_proxy, is_unanswered};
 use crate::service::{StatusMessage, ask_status};
 
-/// The timeout for each member's response. A distant member needs up to four round trips, and must not count as lost.
+/// Timeout per member. Allows for four round trips to a distant member, so that it is not mistaken for a lost one.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why another member's state prevents the recovery.
@@ -39,7 +39,7 @@ pub enum Alive {
     },
     /// The cluster has removed this node.
     #[error(
-        "{by} answers and does not list this node as a member: the cluster has removed it. (If a majority of the cluster \
+        "{by} is running and does not list this node as a member: the cluster has removed it. (If a majority of the cluster \
          is permanently lost, add --others-are-lost)"
     )]
     Unlisted {
@@ -60,16 +60,16 @@ pub enum Alive {
     },
     /// Another node was already recovered.
     #[error(
-        "{by} answers and was already recovered, as cluster {cluster_id}: move this directory aside, because it may \
+        "{by} is running and was already recovered, as cluster {cluster_id}: move this directory aside, because it may \
          hold writes that the recovered node lacks, and add this node to that cluster with an empty data directory"
     )]
     WentOn {
         /// The member that answered.
         by: String,
-        /// The id of the new cluster of that node.
+        /// The id of that member's new cluster.
         cluster_id: String,
     },
-    /// This node has learned earlier that another node was recovered.
+    /// The data directory records that another node was already recovered.
     #[error(
         "{} records that another member was already recovered: move this directory aside, because it may hold writes \
          that the recovered member lacks, and add this node to that member's cluster with an empty data directory. (If \
@@ -77,7 +77,7 @@ pub enum Alive {
         file.display()
     )]
     Superseded {
-        /// The file in the data directory that records it.
+        /// The marker file in the data directory.
         file: PathBuf,
     },
     /// A majority of the voters can elect a leader.
@@ -91,9 +91,9 @@ pub enum Alive {
         /// The names of these voters.
         voters: Vec<String>,
     },
-    /// Another voter would lose fewer writes as the survivor.
+    /// Recovering another voter instead would lose fewer writes.
     #[error(
-        "{by} answers and has a newer log, which ends at entry {last_index}: stop that node and recover it instead. \
+        "{by} is running and has a newer log, which ends at entry {last_index}: stop that node and recover it instead. \
          (To discard its newer writes, add --others-are-lost)"
     )]
     #[non_exhaustive]
@@ -105,8 +105,8 @@ pub enum Alive {
     },
 }
 
-/// Requests the status of all members that the recovery would remove, and of the nodes at the `listed` peer
-/// addresses, because members can have moved.
+/// Queries every member that the recovery would remove. Also queries the `listed` peer addresses, in case members have
+/// moved.
 pub(super) async fn ask_others(
     report: &Report,
     configuration: Option<&Configuration>,
@@ -134,7 +134,7 @@ pub(super) async fn ask_others(
     alive.or_else(|| answering.iter().find_map(|other| newer_log(other, report))).map_or(Ok(()), Err)
 }
 
-/// Whether the voters that answer could elect a leader, together with this node.
+/// Checks whether this node and the responding voters together could elect a leader.
 fn majority(members: &Configuration, report: &Report, answering: &[StatusMessage]) -> Option<Alive> {
     let votes = |id: NodeId| {
         id == report.survivor.id
@@ -142,7 +142,7 @@ fn majority(members: &Configuration, report: &Report, answering: &[StatusMessage
     };
     let voters =
         members.members().iter().filter(|member| members.quorum().contains(member.id) && votes(member.id));
-    // A node that is a majority by itself takes nothing from the others.
+    // If this node alone is a quorum, recovering it cannot cause split brain.
     let needs_others = !members.quorum().agrees(|id| id == report.survivor.id);
     (needs_others && members.quorum().agrees(votes))
         .then(|| Alive::Majority { voters: voters.map(|member| member.name.clone()).collect() })
@@ -168,8 +168,8 @@ fn label(status: &NodeStatus) -> String {
     format!("node {} ({}) at {}", status.name, status.node_id, status.client_address)
 }
 
-/// Returns `None` if nothing responds. Tries the peer port first, which needs no user. Falls back to the client port,
-/// because older releases serve the status only there, and the command may have only client certificates.
+/// Fetches a node's status, or `None` if nothing responds. Tries the peer port first, which needs no login, and then the
+/// client port: older releases serve the status only there, and the operator may only have client certificates.
 async fn ask_node(
     connector: Arc<dyn Connector>,
     peer: String,
@@ -215,9 +215,8 @@ fn is_silence(problem: &Problem) -> bool {
     }
 }
 
-/// Checks `other`, the status that another node has reported. Returns why it prevents the recovery, or `None`.
-/// The recovery can proceed if that node belongs to an unrelated cluster or to no cluster. It can also
-/// proceed if that node lists the survivor as a member and reports no leader other than the survivor.
+/// Returns the reason, if any, why another node's status prevents the recovery. Nodes in an unrelated cluster or in no
+/// cluster never prevent it. Nor does a node that lists the survivor as a member and knows of no other leader.
 fn judge(other: &NodeStatus, report: &Report) -> Option<Alive> {
     let by = label(other);
     let (own, old) = (report.survivor.id.to_string(), report.old_cluster?.to_string());

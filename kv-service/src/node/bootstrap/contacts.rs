@@ -1,5 +1,5 @@
-//! Repeatedly greets (handshakes with) the other nodes during bootstrap, and collects their latest responses as input
-//! for the [`decision`](super::decision).
+//! Polls the other nodes with handshakes during bootstrap, and collects their latest responses as input for the
+//! [`decision`](super::decision).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::introduction::Introduction;
 
 /// The timeout for connecting to a node, and for each response.
 pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before the next greeting to a node.
+/// The delay between handshakes with the same node.
 pub(super) const GREETING_PAUSE: Duration = Duration::from_millis(250);
 
 /// The state of the connection to the node at an address.
@@ -26,32 +26,32 @@ pub(super) const GREETING_PAUSE: Duration = Duration::from_millis(250);
 pub(crate) enum Contact {
     /// The node has not answered yet, or its connection broke after an answer.
     Dialing,
-    /// The last attempt to contact the node has failed with this error.
+    /// The last connection attempt failed with this error.
     Silent { why: String },
-    /// The node has answered. `objection` is its reason to refuse this node as a member.
+    /// The node responded. `objection` is why it does not accept this node as a member, if it does not.
     Met { introduction: Introduction, objection: Option<Refusal> },
 }
 
-/// The answer of a cluster to a new node that asks for a reserved id.
+/// A cluster's response to a new node that claims a reserved id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reservation {
     Granted(NodeId),
     /// No member has the node's address.
     Missing,
-    /// A member that has already started has the node's address.
+    /// The node's address belongs to a member that has already started.
     Taken {
         id: NodeId,
         name: String,
     },
-    /// The cluster has another reason to refuse the node.
+    /// The cluster refused the node for some other reason.
     Denied(String),
-    /// No leader has decided. `is_reserved` reflects the responding node's own member list.
+    /// No leader has ruled on the claim. `is_reserved` is based on the responding node's own member list.
     Open {
         is_reserved: bool,
     },
 }
 
-/// What the other nodes have answered, by their addresses.
+/// The other nodes' latest responses, by address.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Answers {
     pub(crate) contacts: BTreeMap<String, Contact>,
@@ -67,7 +67,7 @@ impl Answers {
         })
     }
 
-    /// An address at which the first attempt has not ended yet.
+    /// Returns an address that is still being dialled, if any.
     pub(super) fn pending(&self) -> Option<&String> {
         self.contacts.iter().find(|(_, contact)| **contact == Contact::Dialing).map(|(address, _)| address)
     }
@@ -75,7 +75,7 @@ impl Answers {
 
 type Update = (String, Contact, Option<Reservation>);
 
-/// Greets some nodes until it is dropped.
+/// Polls a set of nodes in the background until dropped.
 pub(crate) struct Contacts {
     pub(crate) answers: Answers,
     updates: mpsc::Receiver<Update>,
@@ -87,7 +87,7 @@ impl Contacts {
         Self::claiming(connector, local, addresses, |_address| async { None })
     }
 
-    /// Like [`new`](Self::new), and calls `claim` for each node whose cluster can have reserved an id for this node.
+    /// Like [`new`](Self::new), but also calls `claim` for each peer whose cluster may have reserved an id for this node.
     pub(crate) fn claiming<F: Future<Output = Option<Reservation>> + Send + 'static>(
         connector: &Arc<dyn Connector>,
         local: &Local,
@@ -109,8 +109,8 @@ impl Contacts {
         Self { answers: Answers { contacts, ..Answers::default() }, updates, _greeters }
     }
 
-    /// Waits for the next answer, but at most for [`GREETING_PAUSE`], because decisions also depend on the time.
-    /// Cancel-safe.
+    /// Waits for the next response. Returns after [`GREETING_PAUSE`] at the latest, because decisions also depend on
+    /// elapsed time. Cancel-safe.
     pub(crate) async fn update(&mut self) {
         let (address, contact, reservation) = match timeout(GREETING_PAUSE, self.updates.recv()).await {
             Ok(Some(update)) => update,
@@ -125,8 +125,8 @@ impl Contacts {
     }
 }
 
-/// A node without a cluster closes the connection when its answer changes. The objection of a member can change at
-/// any time, so that node is greeted again.
+/// Keeps one peer's response up to date. A peer without a cluster signals a change by closing the connection. A cluster
+/// member must be polled, because its objection can change at any time.
 async fn keep_greeting<F: Future<Output = Option<Reservation>>>(
     connector: Arc<dyn Connector>,
     local: Local,
@@ -135,7 +135,7 @@ async fn keep_greeting<F: Future<Output = Option<Reservation>>>(
     updates: mpsc::Sender<Update>,
 ) {
     let own = Introduction::of(&local);
-    // A send fails only while the tasks end.
+    // Send errors can be ignored: they only occur while these tasks are being cancelled.
     let tell = |contact, reservation| updates.send((address.clone(), contact, reservation));
     loop {
         match Dialer::new(&*connector, &local, GREETING_TIMEOUT).greet(&address).await {

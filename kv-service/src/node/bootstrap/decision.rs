@@ -3,18 +3,17 @@
 //! `Replica`. The table in docs/members.md is generated from it. A node's *list* is its `--join` or
 //! `--initial-cluster`.
 //!
-//! Invariant (one-founder): of all nodes with the same list, only one writes a first configuration. That node is the
-//! founder: the node whose listed address is the first in sorted order. The founder waits until all listed nodes are
-//! connected, have the same list, and belong to no cluster. So nodes with different lists cannot create two clusters
-//! that have a node in common. A node that only joins removes itself from its list.
+//! Invariant (one-founder): among nodes with the same list, only the *founder*, whose address sorts first, writes the
+//! initial configuration. It waits until all listed nodes are connected, have the same list, and belong to no cluster, so
+//! nodes with different lists cannot create overlapping clusters. A join-only node omits itself from its list.
 //!
 //! Invariant (strict evidence): a member considers its cluster superseded only if another member, reached at its
 //! configured address and under its own id, reports that it was recovered from this cluster. Pods reuse addresses, and
 //! operators rehearse recoveries on copies, so other responses and incoming connections do not count. See ADR 0031.
 //!
-//! Invariant (a quorum outlives a learner): a learner is not part of the quorum, so its recovery does not prove that
-//! the voters are lost. It stops a member only if that member has seen no sign of a working cluster since learning of
-//! the recovery.
+//! Invariant (a quorum outlives a learner): a learner is not part of the quorum, so its recovery does not prove that the
+//! voters are lost. A member that hears of a learner's recovery stops only if it has seen no sign since then that its own
+//! cluster is working.
 
 #[cfg(test)]
 mod table;
@@ -37,13 +36,13 @@ use super::rules::{Renaming, ReservedId, Rules};
 /// second, plus the time for DNS.
 pub(crate) const LONE_FOUNDER_WAIT: Duration = Duration::from_millis(1200);
 
-/// How long a member waits for the other nodes. A node that does not answer must not delay the start for long.
+/// How long a restarting member waits for its peers. Kept short so that an unresponsive peer barely delays startup.
 const MEMBER_WAIT: Duration = Duration::from_secs(1);
 
 /// What the data directory contains.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Directory<'a> {
-    /// No cluster. The node can still replace its id by a reserved one.
+    /// No cluster. The node may still adopt a reserved id.
     Empty,
     /// No cluster, and the id is final. The consensus module runs, so a cluster can add the node.
     Identified {
@@ -52,9 +51,9 @@ pub(crate) enum Directory<'a> {
         /// A peer that dialled this address expecting another node: the peer, its cluster, and the expected id.
         caller: Option<(&'a NodeLabel, ClusterId, NodeId)>,
     },
-    /// A snapshot of this cluster version that was restored for several members, and no cluster.
+    /// No cluster yet, only a snapshot from a multi-member restore. `version` is the snapshot's cluster version.
     Restored { version: u32 },
-    /// The cluster that the node's introduction names.
+    /// An existing member's data. The cluster id is in the node's [`Introduction`].
     Member {
         members: Option<&'a Configuration>,
         is_superseded: bool,
@@ -63,7 +62,7 @@ pub(crate) enum Directory<'a> {
     },
 }
 
-/// Everything on which the decision depends.
+/// The inputs to [`decide`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Facts<'a> {
     pub(crate) rules: Rules,
@@ -77,7 +76,7 @@ pub(crate) struct Facts<'a> {
 pub(crate) enum Decision {
     /// The node starts its consensus module with this id.
     Run(NodeId),
-    /// The node writes this first configuration.
+    /// The node creates a cluster with this initial configuration.
     Found(Configuration),
     /// The restored node is a member of this cluster.
     Join(ClusterId),
@@ -182,7 +181,7 @@ fn run_after_first_answers(own: &Introduction, answers: &Answers) -> Decision {
     }
 }
 
-/// Decides whether a member runs.
+/// Decides whether an existing member may start.
 fn resume(
     facts: Facts<'_>,
     cluster_id: ClusterId,
@@ -208,7 +207,7 @@ fn resume(
     if let Some(address) = answers.pending().filter(|_| waited < MEMBER_WAIT) {
         return Decision::Wait(Reason::Asking { address: address.clone() });
     }
-    // Enforces invariant `a quorum outlives a learner`: no other member runs.
+    // Enforces invariant `a quorum outlives a learner`: at this point, no other member of this cluster has responded.
     if let Some(learner) = survivors.iter().find(|survivor| !outlived.contains(&survivor.cluster_id)) {
         return superseded(learner);
     }
@@ -221,7 +220,8 @@ fn resume(
     Decision::Run(own.id)
 }
 
-/// Whether most listed addresses have the same other cluster. One reused address does not outvote the list.
+/// Objects if most listed peers belong to one other cluster. Requires a majority, because an address may have been
+/// reused.
 fn other_cluster_listed(
     own: &Introduction,
     cluster_id: ClusterId,
@@ -236,7 +236,7 @@ fn other_cluster_listed(
             foreign.push((address, peer, theirs));
         }
     }
-    // Without a list of members, one answer is too few.
+    // If the membership is unknown, assume at least two peers so that a single response is not a majority.
     let others = own.others().count().max(members.len().checked_sub(1).unwrap_or(2));
     for &(address, peer, expected) in &foreign {
         let count = foreign.iter().filter(|(.., theirs)| *theirs == expected).count();
@@ -258,7 +258,7 @@ fn unfit(rules: Rules, own: &Introduction, members: &Configuration) -> Option<Ob
     if members.cluster_version() > crate::CLUSTER_VERSION {
         return Some(Objection::TooOld { found: crate::CLUSTER_VERSION, needed: members.cluster_version() });
     }
-    // The log of a new member can end before the entry with its name and its client address.
+    // A new member may not have received the entry that records its name and client address yet.
     let member = members.member(own.id).filter(|member| !member.client_address.is_empty())?;
     let may_rename = match rules.renaming {
         Renaming::Refused => false,
@@ -271,7 +271,7 @@ fn unfit(rules: Rules, own: &Introduction, members: &Configuration) -> Option<Ob
     Some(Objection::OtherMember { id: own.id, found: member.name.clone(), expected: own.name.clone() })
 }
 
-/// Whether the node that has answered at `address` is evidence that the cluster `own` has ended.
+/// Returns the peer at `address` as a [`Survivor`] if its response proves that it was recovered from cluster `own`.
 pub(super) fn survivor(
     own: ClusterId,
     members: &Configuration,
@@ -290,7 +290,7 @@ pub(super) fn survivor(
     })
 }
 
-/// Decides for a restored node, if a listed node already belongs to a cluster.
+/// Decides what a restored node should do if a listed node already belongs to a cluster.
 fn restored_cluster(answers: &Answers) -> Option<Decision> {
     let mut waiting = None;
     for (address, peer, objection) in answers.met() {
@@ -306,7 +306,7 @@ fn restored_cluster(answers: &Answers) -> Option<Decision> {
     waiting
 }
 
-/// Returns a reason to wait if a listed node already belongs to a cluster. Prefers one that needs the operator.
+/// Returns a reason to wait if a listed node already belongs to a cluster, preferring reasons that need operator action.
 fn existing_cluster(own: &Introduction, answers: &Answers) -> Option<Reason> {
     let mut expected = None;
     for (address, introduction, objection) in answers.met() {
@@ -323,8 +323,8 @@ fn existing_cluster(own: &Introduction, answers: &Answers) -> Option<Reason> {
     expected
 }
 
-/// Decides whether the node creates a cluster with the listed nodes, none of which has one. Nodes that have restored
-/// the same file all support its `version`.
+/// Decides whether to create a cluster, given that no listed node belongs to one. After a restore, `version` is the
+/// backup's cluster version, which every restored node supports.
 fn found(own: &Introduction, answers: &Answers, version: Option<u32>) -> Decision {
     let obstacle = (!own.lists_itself())
         .then_some(Reason::JoinsExisting)
@@ -371,8 +371,8 @@ fn same_node(own: &Introduction, answers: &Answers) -> Option<Reason> {
     })
 }
 
-/// Returns a reason to wait if this node still needs the answer of a listed node. The founder needs the answers of
-/// all nodes. The other nodes need only the answer of the founder.
+/// Returns a reason to wait if a required peer has not responded. The founder must hear from every listed node; the rest
+/// only need to hear from the founder.
 fn out_of_reach(own: &Introduction, answers: &Answers) -> Option<Reason> {
     let founder = founder(own);
     let mut needed = own.others().filter(|address| *founder == own.peer_address || *address == founder);

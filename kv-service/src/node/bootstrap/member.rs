@@ -22,11 +22,11 @@ use crate::node::StartError;
 use crate::node::data_dir::DataDirectory;
 use crate::node::remedies::RemedyTexts;
 
-/// The timeout for [`look_ahead`]. [`resume`] repeats its checks.
+/// Timeout for [`look_ahead`]. Giving up is safe, because [`resume`] repeats the checks.
 const LOOK_AHEAD: Duration = Duration::from_millis(500);
 
-/// Makes the checks of [`resume`] that need no list of members. Opening the log writes to it, and a mistyped directory
-/// should stay unchanged.
+/// Runs the [`resume`] checks that do not need the member list. Call this before opening the log, which writes to the
+/// directory, so that a directory specified by mistake is left untouched.
 pub(crate) async fn look_ahead<F: Fs>(
     directory: &DataDirectory<F>,
     mut local: Local,
@@ -38,7 +38,8 @@ pub(crate) async fn look_ahead<F: Fs>(
     judged.map_or(Ok(()), |judged| judged.map(drop))
 }
 
-/// Fails if the node must not run with this directory. Otherwise adds its earlier clusters to `local`, and returns them.
+/// Checks that the node may run with this directory. Returns the clusters that it was recovered from, and also adds them
+/// to `local`.
 pub(crate) async fn resume<F: Fs>(
     directory: &DataDirectory<F>,
     members: Option<&Configuration>,
@@ -68,7 +69,7 @@ async fn judge<F: Fs>(
     connector: &Arc<dyn Connector>,
 ) -> Result<(Vec<ClusterId>, Answers), StartError> {
     let Some(cluster_id) = local.cluster_id else { return Ok(Default::default()) };
-    // `kvd recover` lists a cluster before the node leaves it, so an interrupted recovery can list the current one.
+    // Exclude the current cluster, which an interrupted `kvd recover` may already have recorded as an ancestor.
     let mut ancestors = directory.ancestors()?;
     ancestors.retain(|ancestor| *ancestor != cluster_id);
     Statement::add_all(local, ancestors.iter().copied().map(Statement::Ancestor));

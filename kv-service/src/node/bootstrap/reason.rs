@@ -16,14 +16,14 @@ use crate::node::remedies::{PUT_BACK, RemedyTexts};
 pub(crate) enum Origin {
     Flags,
     Restore,
-    /// The data directories hold the only copies of the data, so no remedy may empty them.
+    /// From an etcd takeover. The data directories hold the only copies of the data, so never advise emptying them.
     Takeover,
 }
 
 /// The remedy for a takeover that cannot finish.
 const ROLL_BACK: &str = "keep every data directory and see \"Go back to etcd\" in the manual";
 
-/// Why a node does not serve yet.
+/// Why a node is not serving requests yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
     Asking {
@@ -40,7 +40,7 @@ pub(crate) enum Reason {
         cluster_id: ClusterId,
         expected: NodeId,
     },
-    /// No leader has answered the claim of a reserved id.
+    /// No leader has responded to this node's request for its reserved id.
     NoReservation {
         address: String,
         why: String,
@@ -123,7 +123,7 @@ impl Reason {
                 format!("the node listed as {address} does not answer ({why}): start it, or {correct}")
             }
             Self::JoinsExisting => format!(
-                "this node {}, but none of the listed nodes that answer belongs to a cluster: it serves no requests \
+                "this node {}, but none of the reachable listed nodes belongs to a cluster: it serves no requests \
                  until it is added with {}",
                 remedies.only_joins, remedies.add
             ),
@@ -183,7 +183,7 @@ impl Reason {
             ),
             Self::OtherToken { peer, address, cluster_id } => format!(
                 "{peer} at {address} belongs to cluster {cluster_id}, and has another cluster token. To create a new \
-                 cluster, start that node with an empty data directory and the token of this node. To join its cluster, {}",
+                 cluster, start that node with an empty data directory and this node's token. To join its cluster, {}",
                 remedies.add_new
             ),
             Self::NotRestored { address } => format!(
@@ -202,7 +202,7 @@ fn listed(statements: &[Statement]) -> String {
     if texts.is_empty() { "without a token or a snapshot".to_owned() } else { texts.join(" and ") }
 }
 
-/// A member that answers as the only voter of a recovered cluster.
+/// A member that reports having been recovered as the sole voter of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Survivor {
     pub(super) peer: NodeLabel,
@@ -265,7 +265,7 @@ impl Objection {
             }
             Self::NotAdded { address } => format!(
                 "the cluster has no member with the peer address {address}: run etcdctl member add first, and start \
-                 this node with the variables that it prints"
+                 this node with the environment variables that it prints"
             ),
             Self::Bootstrapped { id, name } => format!(
                 "member {name} ({id}) at this peer address has already been bootstrapped, with another data directory. \
@@ -285,7 +285,7 @@ impl Objection {
     }
 }
 
-/// Tells the operator of a node that its cluster `own` has ended.
+/// Builds the operator message for a node whose cluster `own` was superseded by a recovery.
 pub(super) fn superseded(
     dir: &Path,
     remedies: &RemedyTexts,
@@ -308,7 +308,7 @@ pub(super) fn superseded(
     )
 }
 
-/// Tells the operator of a working cluster that one of its learners was recovered.
+/// Builds the operator message for a working cluster whose learner was recovered as a separate cluster.
 pub(super) fn outlived(
     remedies: &RemedyTexts,
     Survivor { peer, address, cluster_id, .. }: &Survivor,

@@ -12,7 +12,7 @@ pub(crate) struct Rules {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ReservedId {
     Never,
-    /// The operator can also add the node after its start, under its own id.
+    /// Use a reserved id if there is one. Otherwise, the node keeps its own id and the operator can add it later.
     IfOffered,
     Required,
 }
@@ -35,7 +35,7 @@ impl Rules {
         list_names_cluster: false,
     };
 
-    /// The default name of a replica is its address, so it changes with each move.
+    /// Allows renaming, because a replica's name defaults to its address and so changes whenever it moves.
     pub(crate) const LIBRARY: Self =
         Self { reserved_id: ReservedId::Never, renaming: Renaming::Allowed, list_names_cluster: false };
 }

@@ -22,41 +22,42 @@ use super::reason::{Survivor, outlived, superseded};
 use crate::node::data_dir::{DataDirectory, SideFiles, SmallFile};
 use crate::node::remedies::RemedyTexts;
 
-/// The interval at which a node greets the members to which it has no connection.
+/// How often to probe disconnected members.
 const SURVIVOR_CHECK: Duration = Duration::from_secs(1);
 
-/// A node has lost its quorum after this time without a leader, or after five election timeouts if they are longer.
+/// Quorum is considered lost after this long without a leader, or five election timeouts if that is longer.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time after its last answer at which a recovered learner is no longer reported.
+/// How long a recovered learner is still reported after its last response.
 const REPORT_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn outlived_clusters(files: &SideFiles) -> Vec<ClusterId> {
     files.load(SmallFile::Outlived).unwrap_or_default()
 }
 
-/// The evidence that the cluster of a running node has ended.
+/// Evidence that a recovery has superseded this node's cluster.
 pub(crate) struct Ended {
     own: ClusterId,
     by: Survivor,
 }
 
 impl Ended {
-    /// Keeps the node from starting again with this cluster. Returns the text for the operator.
+    /// Marks the cluster as superseded so that the node cannot restart in it. Returns the message for the operator.
     pub(crate) fn record(&self, directory: &DataDirectory<impl Fs>, words: &RemedyTexts) -> String {
         remember(directory, self.own);
         superseded(directory.path(), words, self.own, Some(&self.by))
     }
 }
 
-/// Without the file, old members would form their cluster again whenever the survivor is unreachable.
+/// Writes the `superseded-…` marker, without which the old members would revive their cluster whenever the survivor is
+/// unreachable.
 pub(super) fn remember(directory: &DataDirectory<impl Fs>, cluster_id: ClusterId) {
     if let Err(error) = directory.add_superseded(cluster_id) {
         tracing::error!(%error, "cannot record that the cluster was recovered without this node: do not start this node again");
     }
 }
 
-/// The report about a recovered learner that serves beside this cluster. Clones share it.
+/// The current warning, if any, about a recovered learner that is running as a separate cluster. Shared between clones.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecoveredLearner(watch::Sender<Option<(String, Instant)>>);
 
@@ -74,7 +75,7 @@ impl RecoveredLearner {
     }
 }
 
-/// What the search needs from a running node.
+/// The background task that polls for survivors.
 pub(crate) struct SurvivorSearch {
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) local: Local,
@@ -89,7 +90,7 @@ pub(crate) struct SurvivorSearch {
 type Greetings = JoinSet<(String, Option<Introduction>)>;
 
 impl SurvivorSearch {
-    /// Returns when a survivor shows that the cluster has ended. The caller must then stop the node.
+    /// Runs until a survivor proves that this cluster was superseded. The caller must then stop the node.
     pub(crate) async fn run(self) -> Ended {
         let mut ticks = interval(SURVIVOR_CHECK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,10 +1,10 @@
 //! The client side of peer RPC. Each stream has a task that opens it and matches responses to requests.
 //!
-//! Invariant (sent is known): either the task claims a request and sends it, or the caller claims it and the
-//! request is never sent. So a caller that stops waiting knows whether its request can have an effect.
+//! Invariant (sent is known): a request is claimed either by the task, which sends it, or by the caller, which cancels
+//! it. A caller that gives up therefore always knows whether its request could still take effect.
 //!
-//! The task claims a request only when the socket has taken most of the earlier ones. On a slow link, the backlog thus
-//! stays with the callers, and disappears when they give up.
+//! The task claims a request only once most earlier ones have been written to the socket. On a slow link, the backlog
+//! therefore stays with the callers, and disappears when they give up.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,29 +20,29 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout_at};
 use super::wire::{ANSWER_LIMITS, REQUEST_LIMITS, Transferred, Wire, log_failure};
 use super::{Answer, AnswerStart, GOODBYE, MAIN_STREAM_BYTES, Message, PING, PROGRESS};
 
-/// The interval at which a stream checks that the other node sends bytes.
+/// The interval between liveness checks on a stream.
 const CHECK: Duration = Duration::from_millis(500);
 
-/// A stream fails after this many checks without a byte, while a call or a ping is unanswered.
+/// A stream fails if it receives nothing for this many checks while a call or ping is outstanding.
 const MAX_SILENT: u32 = 6;
 
-/// A stream without calls sends a ping once in this many checks.
+/// The ping interval on an idle stream, measured in checks.
 const CHECKS_PER_IDLE_PING: u32 = 4;
 
-/// A stream without calls ends after this many checks.
+/// An idle stream is closed after this many checks.
 const MAX_IDLE: u32 = 1200;
 
-/// The time until the next attempt to open a stream to a node whose release was too old.
+/// Backoff before reconnecting to a peer whose release is too old for RPC.
 const OLD_PEER_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The time until the next attempt to open a stream to a node that stops. Its port is open until its process ends, and a
-/// request that arrives at that moment has an unknown outcome.
+/// Backoff before reconnecting to a peer that is shutting down. Its port stays open until it exits, and a request sent
+/// just then would have an unknown outcome.
 const SHUTDOWN_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Why a call has no answer.
+/// Why a call got no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CallError {
-    /// The request was not sent, or the other node has stopped without starting it.
+    /// The request was not sent, or the peer shut down without starting it.
     NotSent,
     /// The request may have arrived.
     Lost,
@@ -50,7 +50,7 @@ pub(crate) enum CallError {
     OldPeer,
 }
 
-/// The streams of this node to other nodes. Clones share the same streams.
+/// This node's outgoing RPC streams, shared between clones.
 #[derive(Clone)]
 pub(crate) struct Calls(Arc<Shared>);
 
@@ -65,7 +65,7 @@ enum Lane {
     Bypass,
 }
 
-/// The callers' side of a stream's task.
+/// A handle to a stream's task.
 struct Stream {
     /// The queue needs no limit, because the callers hold the memory of their requests.
     queue: mpsc::UnboundedSender<Request>,
@@ -99,8 +99,8 @@ impl Calls {
         &self.0.peers
     }
 
-    /// Sends a request to the peer `to`, and waits for its answer until `give_up` completes.
-    /// `cluster` is the cluster of this node.
+    /// Sends a request to peer `to` and waits for the response, or until `give_up` completes. `cluster` is this node's
+    /// cluster id.
     pub(crate) async fn call(
         &self,
         to: NodeId,
@@ -124,8 +124,8 @@ impl Calls {
         })
     }
 
-    /// Requests with a payload all use the main stream, so pipelined writes keep their order. The others, such as lease
-    /// renewals, bypass a backlog.
+    /// Queues a request. Those with a payload always use the main stream, so that pipelined writes stay in order. Those
+    /// without, such as lease renewals, use the bypass stream if the main one is backlogged.
     fn enqueue(&self, to: NodeId, mut request: Request, has_payload: bool) {
         // A panic never leaves the map invalid, so a poisoned lock is safe to use.
         let mut streams = self.0.streams.lock().unwrap_or_else(PoisonError::into_inner);
@@ -152,7 +152,7 @@ impl Calls {
     }
 }
 
-/// Sends one request to a node that need not be a peer, and waits for its answer for at most `limit`.
+/// Sends a single request to any node, member or not, and waits up to `limit` for the response.
 pub(crate) async fn call_once(stream: PeerStream, request: &Message, limit: Duration) -> Option<Message> {
     let mut wire = Wire::new(stream, ANSWER_LIMITS, REQUEST_LIMITS);
     wire.push(&(PING + 1, None::<ClusterId>), request).ok()?;
@@ -165,7 +165,7 @@ pub(crate) async fn call_once(stream: PeerStream, request: &Message, limit: Dura
     }
 }
 
-/// Opens a stream, and uses it until it ends. The requests that are left then fail, because they are dropped.
+/// Opens a stream and drives it until it ends. Any remaining requests are then dropped, which fails their calls.
 async fn run(
     peers: Peers,
     to: NodeId,
@@ -184,7 +184,7 @@ async fn run(
                 needs_bypass,
             };
             let ended = link.run(&mut requests).await;
-            // The peer may be shutting down, and may return with an older release.
+            // Stop using the bypass stream: the peer may be restarting into an older release that does not support it.
             link.needs_bypass.store(false, Ordering::Relaxed);
             match ended {
                 Ok(End::Idle) => {}
@@ -209,7 +209,7 @@ async fn refuse(requests: &mut mpsc::UnboundedReceiver<Request>, error: CallErro
     }
 }
 
-/// Why a stream has ended without an error.
+/// Why a stream ended cleanly.
 enum End {
     Idle,
     Goodbye,
@@ -231,14 +231,15 @@ impl Link {
     async fn run(&mut self, requests: &mut mpsc::UnboundedReceiver<Request>) -> io::Result<End> {
         let mut checks = interval_at(Instant::now() + CHECK, CHECK);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The checks since the last call.
+        // The number of checks since the last call.
         let mut idle = 0;
-        // The checks at which the peer has owed an answer since its last bytes arrived.
+        // The number of consecutive checks with a response outstanding and nothing received.
         let mut silent = 0;
         while idle < MAX_IDLE {
             let has_backlog = self.unanswered_bytes > MAIN_STREAM_BYTES || self.wire.is_full();
             self.needs_bypass.store(has_backlog && self.accepts_bypass, Ordering::Relaxed);
-            // A request that waits for an overdue ping stays unsent if the stream is dead, so it can be retried.
+            // Hold new requests while a ping is overdue. If the stream turns out to be dead, they are unsent and safe to
+            // retry.
             let awaits_ping = self.waiting.is_empty() && silent > 1;
             tokio::select! {
                 biased;

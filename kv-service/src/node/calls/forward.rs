@@ -16,11 +16,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{Answer, CallError, Calls, MAIN_STREAM_BYTES, Message, Verdict};
 
-/// The first and the longest pause before a request is repeated at the same leader.
+/// Initial and maximum backoff for retrying a request on the same leader.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 
-/// The time for a call that must first open its stream: four round trips with TLS, at up to 500 ms each.
+/// Time allowed for a call that must first open its stream: four round trips with TLS, at up to 500 ms each.
 const DISTANT_CALL_TIME: Duration = Duration::from_secs(2);
 
 /// Sends requests to the leader. Clones share the same streams.
@@ -42,23 +42,22 @@ pub(crate) enum Repeat {
     IsHarmless,
 }
 
-/// The result of forwarding a request.
 #[derive(Clone, Debug)]
 pub(crate) enum Forwarded {
-    /// The leader's answer, and the entry that it has committed for the request.
+    /// The leader's response, and the entry that it committed for the request.
     Done(Message, Option<EntryId>),
     /// This node has become the leader, so the caller must execute the request itself.
     Leads,
     /// The leader's release is too old for forwarding. The request was not sent.
     OldLeader,
-    /// The request had no effect before the deadline, or before the node stopped.
+    /// The deadline passed or the node stopped, and the request had no effect.
     NotApplied,
-    /// The request may have an effect.
+    /// The request may or may not have taken effect.
     Unknown,
 }
 
 impl Forwarder {
-    /// Extends the timeout of a short call if the election timeout says that the members may be far apart.
+    /// Extends a short timeout when a long election timeout suggests high latency between members.
     pub(crate) fn allowing_for_distance(&self, timeout: Duration) -> Duration {
         timeout.max(self.election_timeout.min(DISTANT_CALL_TIME))
     }
@@ -66,7 +65,7 @@ impl Forwarder {
     /// Sends a request to the leader, and waits for the answer until `deadline`.
     pub(crate) async fn forward(&self, request: Message, repeat: Repeat, deadline: Instant) -> Forwarded {
         let (mut observed, mut pause) = (self.observed.clone(), FIRST_PAUSE);
-        // The last observation of a stopped node can name a leader, and no wait on it pauses.
+        // Exit if the node has stopped. Its last observation may still name a leader, and this loop would then spin.
         while Instant::now() < deadline && observed.has_changed().is_ok() {
             let known = observed.wait_for(|seen| seen.leader.is_some());
             let Ok(Ok(seen)) = timeout_at(deadline, async { known.await.map(|seen| seen.clone()) }).await
@@ -81,11 +80,13 @@ impl Forwarder {
                 let replaced = async {
                     loop {
                         let has_stopped = observed.wait_for(is_replaced).await.is_err();
-                        // A leader that has handed over still learns the outcomes of its last entries.
+                        // Wait a little longer: after a leadership transfer, the old leader can still report the outcome
+                        // of its last entries.
                         if repeat == Repeat::Never {
                             sleep(2 * self.election_timeout).await;
                         }
-                        // Congestion can delay heartbeats. If the same leader is back, the request is still under way.
+                        // Congestion can delay heartbeats, so keep waiting if the same leader is back: the request is
+                        // still in flight.
                         if has_stopped || is_replaced(&observed.borrow()) {
                             break;
                         }
@@ -117,8 +118,8 @@ impl Forwarder {
         Forwarded::NotApplied
     }
 
-    /// Delivers the message that the leader of the entry's term would send a little later. The entry is committed,
-    /// and that leader has appended it, so the message is true even if the leader was replaced since.
+    /// Injects the commit notification that the leader would send shortly anyway. This is safe even if the leader has
+    /// since been replaced, because it appended the entry and the entry is committed.
     fn report_commit(&self, from: NodeId, entry: EntryId) {
         let message = message::Message::Committed(Committed { term: entry.term, leader_commit: entry.index });
         // If the channel is full, the node learns of the commit from the leader's next message.
@@ -126,8 +127,8 @@ impl Forwarder {
     }
 }
 
-/// The minimum pause after an attempt that `took` this long. Copies of a large request that a busy leader keeps refusing
-/// then occupy the link for at most a quarter of the time.
+/// The minimum backoff after a refused attempt that lasted `took`. Keeps retries of a large request from occupying the
+/// link to a busy leader more than a quarter of the time.
 pub(super) fn pause_after_refusal(request: &Message, took: Duration) -> Duration {
     if request.tail.len() > MAIN_STREAM_BYTES { 3 * took } else { Duration::ZERO }
 }

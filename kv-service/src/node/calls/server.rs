@@ -20,10 +20,10 @@ use super::{AnswerStart, GOODBYE, Message, PING, PROGRESS, RequestStart, Verdict
 /// The maximum number of streams. At the limit, a new stream replaces the oldest one.
 const MAX_STREAMS: usize = 64;
 
-/// The same limit for one caller: its main and bypass streams, and a predecessor of each whose close has not arrived.
+/// The per-caller limit: a main and a bypass stream, plus one stale stream of each kind that is not yet seen as closed.
 const MAX_STREAMS_PER_CALLER: usize = 4;
 
-/// The node sends [`PROGRESS`] when bytes have been arriving for this long without any frame in return.
+/// The node sends [`PROGRESS`] after receiving data for this long without sending anything back.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long shutdown waits for running requests.
@@ -37,8 +37,8 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// Whether the node is a member of the observed cluster. A removed member must get no answers to its writes,
-    /// because it would take them as contact with a leader.
+    /// Whether the sender is a current cluster member. Writes from a removed member must not be answered, because it
+    /// would conclude that it still has a leader.
     pub(crate) fn is_member(self, seen: &Observation) -> bool {
         let is_listed =
             seen.configuration.as_ref().is_some_and(|members| members.member(self.node).is_some());
@@ -62,11 +62,11 @@ pub(crate) struct Responder {
 impl Responder {
     /// Sends the answer. The caller ignores all answers after the first one.
     pub(crate) fn send(&self, verdict: Verdict, message: Message) {
-        // The send fails if the stream has ended. The caller then notices the end.
+        // The send fails only if the stream has closed, which the caller detects by itself.
         drop(self.answers.send(((self.id, verdict), message)));
     }
 
-    /// Whether the stream of the request has ended.
+    /// Whether the request's stream has closed.
     pub(crate) fn is_closed(&self) -> bool {
         self.answers.is_closed()
     }
@@ -84,8 +84,8 @@ impl Server {
         Self { closing, task: JoinSet::from_iter([serve(streams, handler, closes)]) }
     }
 
-    /// Starts no more requests, and waits until the running ones are answered. The callers then know the outcome of
-    /// each request. The consensus module must still run.
+    /// Stops accepting requests and drains the running ones, so that callers learn every outcome. Call this before
+    /// stopping the consensus module.
     pub(crate) async fn close(&mut self) {
         self.closing.send_replace(true);
         _ = timeout(CLOSE_TIMEOUT, self.task.join_next()).await;
@@ -96,7 +96,8 @@ async fn closed(closing: &mut watch::Receiver<bool>) {
     drop(closing.wait_for(|closes| *closes).await);
 }
 
-/// Streams addressed to any node count separately from those addressed to this one, so they cannot displace them.
+/// Serves each incoming stream on its own task. The per-caller limit applies separately to streams that name no receiver,
+/// so that they cannot evict the caller's regular streams.
 async fn serve(
     mut streams: mpsc::Receiver<PeerStream>,
     handler: Arc<impl Handler>,
@@ -143,13 +144,14 @@ async fn serve_stream(
     mut closing: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let node = stream.peer.opening.node.id;
-    // A stream addressed to any node belongs to `call_once`, which takes the first frame for its response.
+    // Send no progress frames if the stream names no receiver: it comes from `call_once`, which would mistake one for the
+    // response.
     let reports_progress = stream.peer.body.receiver.is_some();
     let mut wire = Wire::new(stream, REQUEST_LIMITS, ANSWER_LIMITS);
-    // The first report is due with the first bytes of the caller, whose handshake fails if a frame arrives earlier.
+    // Send the first progress frame as soon as data arrives, but no earlier, or the caller's handshake would fail.
     let mut report_at = Some(Instant::now());
     let (sender, mut answers) = mpsc::unbounded_channel();
-    // Without this sender, the channel ends when the running requests have ended.
+    // `sender` is dropped on shutdown, so that the channel closes once the running requests finish.
     let (mut sender, mut last_started) = (Some(sender), PING);
     let mut closed = pin!(closed(&mut closing));
     loop {
@@ -191,7 +193,7 @@ async fn serve_stream(
     wire.finish().await
 }
 
-/// Keeps the caller from mistaking backpressure for a dead connection.
+/// Sends periodic [`PROGRESS`] frames, so that the caller does not mistake backpressure for a dead connection.
 async fn report_busy(wire: &mut Wire) -> io::Result<Infallible> {
     loop {
         sleep(PROGRESS_INTERVAL).await;

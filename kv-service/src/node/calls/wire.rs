@@ -14,23 +14,22 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
 use super::Message;
 
-/// A request must fit the largest entry, and a response the largest results.
+/// Sized so that a request can hold the largest log entry, and a response the largest result.
 pub(super) const REQUEST_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 64 << 20 };
 pub(super) const ANSWER_LIMITS: FrameLimits = FrameLimits { head_bytes: 1 << 20, tail_bytes: 512 << 20 };
 
-/// The first minor version of the peer protocol in which a tail has a checksum.
+/// The first minor version of the peer protocol that checksums payloads.
 const HAS_CHECKSUMS: u8 = 1;
 
-/// The buffer for reads has at least this many free bytes.
+/// The minimum free space in the read buffer before each read.
 const READ_BYTES: usize = 16 << 10;
 
-/// A wire is full while this many bytes wait for the socket.
+/// A [`Wire`] is full once this many bytes are queued for writing.
 const FULL_BYTES: usize = 128 << 10;
 
-/// Why [`Wire::transfer`] has returned.
+/// Why [`Wire::transfer`] returned.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transferred {
-    /// Bytes have arrived.
     Received,
     /// The wire is no longer full.
     Drained,
@@ -69,7 +68,7 @@ impl Wire {
         self.outbox.remaining() >= FULL_BYTES
     }
 
-    /// Sends the queued frames until there is something to report. Cancel-safe.
+    /// Sends queued frames until data arrives or a full write buffer drains. Cancel-safe.
     pub(super) async fn transfer(&mut self) -> io::Result<Transferred> {
         let was_full = self.is_full();
         loop {
@@ -77,7 +76,8 @@ impl Wire {
             tokio::select! {
                 biased;
                 written = write_some(&mut self.writer, &mut self.outbox), if self.is_writing => {
-                    // The read reports a failed connection, after the last answers that have arrived.
+                    // Ignore write errors. The read side reports the failure after delivering any responses that already
+                    // arrived.
                     self.is_writing = written.unwrap_or(false);
                     if was_full && !self.is_full() {
                         return Ok(Transferred::Drained);
@@ -107,13 +107,13 @@ impl Wire {
         tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await.map(drop)
     }
 
-    /// Returns the next frame that has arrived completely.
+    /// Returns the next fully received frame, if any.
     pub(super) fn pop<S: DeserializeOwned>(&mut self) -> io::Result<Option<(S, Message)>> {
         let Some(frame) = self.decoder.decode(&mut self.inbox).map_err(corrupt)? else {
             return Ok(None);
         };
         if self.inbox.is_empty() && frame.tail.len() > READ_BYTES {
-            // The buffer would otherwise keep the allocation of the long frame.
+            // Replace the buffer so that it does not keep the large frame's allocation alive.
             self.inbox = BytesMut::new();
         }
         let head = if self.has_checksums { strip_checksum(&frame.head, &frame.tail)? } else { &frame.head };
@@ -134,7 +134,7 @@ fn corrupt(error: impl Into<Box<dyn Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// Logs why a stream has failed. Only corruption is a warning, because the transport reports unreachable peers.
+/// Logs a stream failure. Only corruption merits a warning, because the transport already reports unreachable peers.
 pub(super) fn log_failure(peer: NodeId, error: &io::Error) {
     if error.kind() == io::ErrorKind::InvalidData {
         tracing::warn!(%peer, %error, "discarded corrupt data from a peer; check the network between the members");

@@ -14,19 +14,19 @@ use crate::node::remedies::{PUT_BACK, RemedyTexts};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FolderError {
-    /// The operating system has refused an operation.
+    /// A file system operation failed.
     #[error("data directory: cannot {doing} {}: {source}; {advice}", path.display())]
     Io {
         /// The operation that failed.
         doing: &'static str,
         /// The path of the file or directory.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
         /// Advice for the operator.
         advice: &'static str,
     },
-    /// Another process uses the directory.
+    /// The directory is in use by another process.
     #[error("data directory {}: in use by another process; stop that process, or choose another --dir", path.display())]
     InUse {
         /// The path of the data directory.

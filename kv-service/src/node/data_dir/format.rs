@@ -1,8 +1,8 @@
 //! Records and checks the on-disk format version of a data directory.
 //!
-//! The directory has an empty file `format-N` for each format in which a release has written to it. An empty file
-//! appears atomically, and needs no free block on a full disk. The highest number determines which releases can open
-//! the directory. A directory without such a file has format 0 or 1.
+//! Each format that has been written to the directory is recorded as an empty marker file, `format-N`. Creating an empty
+//! file is atomic and needs no free block on a full disk. The highest number determines which releases can open the
+//! directory. A directory with no marker is in format 0 or 1.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -42,8 +42,8 @@ pub(crate) fn stated_formats(fs: &impl Fs, path: &Path) -> Result<Vec<u32>, Fold
     }
 }
 
-/// Records [`FORMAT`] when the cluster has reached the version with that number. If the node stops before that, the
-/// cluster version in the log still keeps older releases from starting.
+/// Writes the marker for [`FORMAT`] once the cluster version reaches that number. If the node stops before writing it,
+/// the cluster version in the log still keeps older releases from starting.
 pub(crate) async fn follow_cluster_version(fs: impl Fs, dir: PathBuf, mut observed: Receiver<Observation>) {
     let has_risen = |seen: &Observation| {
         seen.configuration.as_ref().is_some_and(|members| members.cluster_version() >= FORMAT)

@@ -33,7 +33,8 @@ pub(crate) enum FoundingError {
     Store { path: PathBuf, reason: StoreError },
 }
 
-/// Creates the data directory `dir`. `write` gets this directory, and the temporary one for the log and the snapshot.
+/// Creates and populates the data directory `dir`. `write` receives the locked directory and the staging path where it
+/// must put the log and the snapshot.
 pub(crate) fn fill<T, E: From<FoundingError>>(
     dir: &Path,
     write: impl FnOnce(&DataDirectory, &Path) -> Result<T, E>,
@@ -75,8 +76,8 @@ fn publish(directory: &DataDirectory) -> Result<(), FoundingError> {
     fs::remove_dir_all(&unfinished).map_err(failed("remove the temporary directory", dir))
 }
 
-/// Writes the term, the id of a new cluster, and the state after `last`. `member` returns the only voter and its note. Its
-/// newest version becomes that of the cluster.
+/// Initialises a new single-node cluster whose `state` is current as of entry `last`. `member` builds the sole voter and
+/// its metadata from the new node id. That voter's `newest_version` becomes the cluster version.
 pub(crate) fn write_alone(
     dir: &Path,
     log: &LogOptions,
@@ -98,7 +99,7 @@ pub(crate) fn write_alone(
     Ok((member, cluster))
 }
 
-/// Gives a directory without entries a snapshot, and a log that starts after it.
+/// Writes the initial snapshot to a directory with an empty log, and makes the log start after it.
 pub(crate) fn write_first_snapshot<F: Fs>(
     directory: &DataDirectory<F>,
     log: &LogOptions,
@@ -118,8 +119,8 @@ pub(crate) fn write_first_snapshot<F: Fs>(
     let last = meta.last;
     open()?.save(meta, state);
     check()?;
-    // This resets the empty log, so that it starts after the snapshot. Opening the whole directory would read the
-    // snapshot back a second time.
+    // Opening the empty log resets it to start after the snapshot. Open only the log, to avoid reading the snapshot back
+    // again.
     raft_log::open(
         &directory.path.join(LOG),
         directory.fs.clone(),

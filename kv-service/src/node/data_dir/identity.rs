@@ -1,9 +1,9 @@
 //! Stores the identity of a node that has no cluster yet: either an id that `member add` reserved for it, or the *seed*
 //! file with which a restored node finds the other restored nodes.
 //!
-//! Invariant (adopted before running): the file `adopted-…` exists only until the log has the reserved id, and
-//! the node runs only after that file is durably removed. So a directory that loses its log later has neither the id
-//! nor the ticket (the original random id) that claimed it, and cannot rejoin as the same member.
+//! Invariant (adopted before running): the `adopted-…` file is durably removed once the log stores the reserved id, and
+//! before the node runs. If the log is later lost, both the reserved id and the original random id used to claim it are
+//! gone too, so the node cannot rejoin as the same member.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -19,19 +19,19 @@ const ADOPTED: &str = SmallFile::Adopted.name();
 const SEED: &str = SmallFile::Restored.name();
 
 impl<F: Fs> DataDirectory<F> {
-    /// Replaces the empty log with one that has the id `id`.
+    /// Recreates the empty log with `id` as its node id.
     pub(crate) fn adopt(&self, id: NodeId, options: &LogOptions) -> Result<(), FolderError> {
         self.add_empty_file(&format!("{ADOPTED}{id}"))?;
         self.complete_adoption(options)
     }
 
-    /// Completes [`adopt`](Self::adopt), also after a crash. Does nothing in other directories.
+    /// Completes a pending [`adopt`](Self::adopt), if any, including one interrupted by a crash.
     pub(crate) fn complete_adoption(&self, options: &LogOptions) -> Result<(), FolderError> {
-        // A killed process may have created or removed the file without an fsync.
+        // Sync first, because a killed process may have created or removed the marker without an fsync.
         self.sync(&self.path)?;
         let id = |name: &String| NodeId::new(u64::from_str_radix(name.strip_prefix(ADOPTED)?, 16).ok()?);
         let Some(id) = self.list(&self.path)?.iter().find_map(id) else { return Ok(()) };
-        // A log with a cluster can contain votes, so it stays in any case.
+        // Never replace a log that belongs to a cluster, because it may contain votes.
         if DataDirectory::identify(&self.fs, &self.path)?.is_none_or(|(_, cluster_id)| cluster_id.is_none()) {
             let log = self.path.join(LOG);
             self.list(&log)?.iter().try_for_each(|name| self.remove(&log, name))?;

@@ -12,11 +12,11 @@ const RECOVERED: &str = SmallFile::Recovered.name();
 /// Records that a recovery flag was used. A startup without the flag removes its markers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Mark {
-    /// `--force-new-cluster` has acted, or has found nothing to do.
+    /// `--force-new-cluster` was applied, or there was nothing to recover.
     Forced,
     /// `--force-new-cluster` was refused.
     Refused,
-    /// A start had `--others-are-lost`.
+    /// The node was started with `--others-are-lost`.
     Overridden,
 }
 
@@ -51,12 +51,12 @@ impl<F: Fs> DataDirectory<F> {
         self.add_empty_file(&format!("{ANCESTOR}{cluster_id}"))
     }
 
-    /// The clusters that a recovery has begun to create since the last start of the node.
+    /// The new cluster ids of recoveries that startup has yet to complete.
     pub(crate) fn recoveries(&self) -> Result<Vec<ClusterId>, FolderError> {
         self.clusters(RECOVERED)
     }
 
-    /// `bump` is the number by which the revision must advance, if the operator has chosen one.
+    /// Records a pending recovery. `bump` is how far to advance the revision, if the operator specified that.
     pub(crate) fn add_recovery(&self, cluster_id: ClusterId, bump: Option<u64>) -> Result<(), FolderError> {
         if let Some(bump) = bump {
             self.add_empty_file(&format!("{}{bump}", bump_file(cluster_id)))?;

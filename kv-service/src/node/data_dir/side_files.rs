@@ -28,7 +28,7 @@ pub(crate) struct SideFiles {
     dir: PathBuf,
 }
 
-/// Hides the type of the file system from the users of the files.
+/// Erases the file system type, so that [`SideFiles`] need not be generic.
 pub(super) trait WholeFiles: Send + Sync {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>>;
 
@@ -66,7 +66,7 @@ impl<F: Fs> DataDirectory<F> {
 }
 
 impl SideFiles {
-    /// For commands that only read a directory.
+    /// Accesses the side files in `dir` without locking it, for read-only commands.
     #[cfg(feature = "server")]
     pub(crate) fn at(dir: &Path) -> Self {
         Self { fs: Arc::new(raft_core::fs::StdFs), dir: dir.to_owned() }
@@ -103,7 +103,7 @@ impl SideFiles {
         self.replace(file, None);
     }
 
-    /// Stores a value or removes the file, on another thread.
+    /// Stores `value`, or removes the file if it is `None`. Runs on a blocking thread.
     pub(crate) async fn update(&self, file: SmallFile, value: Option<impl Serialize>) {
         let files = self.clone();
         let bytes = value.map(|value| encode(&value));

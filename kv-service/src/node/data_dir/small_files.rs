@@ -8,21 +8,21 @@ use raft_core::fs::Fs;
 
 use super::{DataDirectory, FolderError};
 
-/// What happens to a data directory.
+/// An event that replaces a data directory's log or cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Transition {
-    /// The directory gets an empty log and a new node id, and later joins or creates a cluster. A supervisor can cause
-    /// this while the old log is only moved aside, so all evidence of faults stays.
+    /// The directory is initialised with an empty log and a new node id. An automatic restart can trigger this while the
+    /// old log is only temporarily moved aside, so files that record faults are kept.
     NewNode,
-    /// The directory gets the state of a backup, and new ids.
+    /// A backup is restored into the directory, with new node and cluster ids.
     Restore,
-    /// Its node keeps its id and its log, and becomes the only member of a new cluster.
+    /// The node keeps its id and its log, and becomes the only member of a new cluster.
     Recovery,
 }
 
 macro_rules! small_files {
     ($($(#[$doc:meta])+ $file:ident = $name:literal,)+) => {
-        /// A kind of file. A name that ends with `-` is a prefix, and its files are empty.
+        /// A kind of marker or state file. Names ending in `-` are prefixes for empty marker files.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum SmallFile {
             $($(#[$doc])+ $file,)+
@@ -41,33 +41,33 @@ macro_rules! small_files {
 }
 
 small_files! {
-    /// A format in which a release has written to the directory.
+    /// An on-disk format that has been written to this directory.
     Format = "format-",
     /// A cluster that the node belonged to before a recovery.
     Ancestor = "ancestor-",
     /// A recovery that the next startup must complete.
     Recovered = "recovered-",
-    /// The number by which that recovery advances the revision.
+    /// How far a pending recovery must advance the revision.
     Bump = "bump-",
-    /// The last startup had `--force-new-cluster`.
+    /// The node was last started with `--force-new-cluster`.
     Forced = "forced",
-    /// That flag was refused.
+    /// `--force-new-cluster` was refused.
     ForceRefused = "force-refused",
-    /// The last startup had `--others-are-lost`.
+    /// The node was last started with `--others-are-lost`.
     Overridden = "overridden",
     /// A cluster that was recovered without this node.
     Superseded = "superseded-",
-    /// The id that was reserved for the node, until the log has it.
+    /// The node's reserved id, kept until it is stored in the log.
     Adopted = "adopted-",
-    /// The other restored nodes, until the node has met them.
+    /// How to find the other restored nodes, kept until their cluster has formed.
     Restored = "restored",
     /// The newest users and roles.
     Access = "access",
-    /// Where members have moved, and the addresses of their clones.
+    /// The new addresses of members that moved, and the addresses of their clones.
     Addresses = "addresses",
-    /// The time since which the backup target lacks writes.
+    /// When the backup first fell behind.
     BackupBehindSince = "backup-behind-since",
-    /// The last digest on which the replicas of an application have agreed.
+    /// The last state digest that an application's replicas agreed on.
     Digest = "digest",
     /// The entry after which the node's data differs from that of the majority.
     Diverged = "diverged",
@@ -75,33 +75,33 @@ small_files! {
     Outlived = "outlived",
     /// The startup history of this directory, and of members whose clones the node has detected.
     Lineage = "lineage",
-    /// The election timeout, if the node grants leases for reads.
+    /// The election timeout, if the node grants read leases.
     Promise = "promise",
-    /// The shapes of an application's types, here and on the other members.
+    /// The schemas of an application's types, on this node and on the other members.
     Types = "types",
 }
 
 impl SmallFile {
     fn survives(self, transition: Transition) -> bool {
         match self {
-            // These describe the last process, so a forgotten flag must not act again on new data.
+            // These describe the previous run. Keeping them stops a forgotten flag from taking effect again on new data.
             Self::Format | Self::Forced | Self::ForceRefused | Self::Overridden | Self::Promise => true,
-            // Evidence against a split brain names its cluster, and counts again if that cluster's log is put back.
+            // These split-brain markers name their cluster, and are needed again if that cluster's log is put back.
             Self::Ancestor | Self::Superseded => true,
             // These describe the log and the state, which a restore replaces.
             Self::Recovered | Self::Bump | Self::Digest | Self::Types => transition != Transition::Restore,
-            // These are steps by which a new node gets its identity, and startup completes or removes them.
+            // These track a new node's identity setup, which startup either completes or discards.
             Self::Adopted | Self::Restored => transition == Transition::NewNode,
-            // These describe one cluster, which a restore and a recovery end.
+            // These are specific to one cluster, and both a restore and a recovery create a new one.
             Self::Addresses | Self::Lineage | Self::Diverged | Self::Outlived => {
                 transition == Transition::NewNode
             }
-            // These belong to a position in one log.
+            // These refer to a position in the old log.
             Self::Access | Self::BackupBehindSince => false,
         }
     }
 
-    /// Whether a node gives this name to one of its small files.
+    /// Whether `name` is one of a node's marker or state files.
     #[cfg(feature = "server")]
     pub(crate) fn is_known(name: &str) -> bool {
         let format = name.strip_prefix(Self::Format.name());
@@ -112,7 +112,7 @@ impl SmallFile {
     fn matches(self, name: &str) -> bool {
         let is_id = |rest: &str| rest.bytes().all(|byte| byte == b'-' || byte.is_ascii_hexdigit());
         match name.strip_prefix(self.name()) {
-            // Each id has at least 16 digits. An operator's own file, such as `recovered-2026`, stays.
+            // Ids have at least 16 digits, so an operator's own file, such as `recovered-2026`, does not match.
             Some(rest) if self.name().ends_with('-') => rest.len() >= 16 && is_id(rest),
             rest => rest == Some(""),
         }
@@ -125,7 +125,7 @@ impl<F: Fs> DataDirectory<F> {
         for name in self.list(&self.path)? {
             let is_stale =
                 SmallFile::ALL.iter().any(|file| file.matches(&name) && !file.survives(transition));
-            // A directory with such a name is the operator's.
+            // Skip directories, which can only have been created by the operator.
             if is_stale && self.fs.read_dir(&self.path.join(&name)).is_err() {
                 self.remove(&self.path, &name)?;
             }

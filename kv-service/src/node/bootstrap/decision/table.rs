@@ -1,4 +1,4 @@
-//! Creates the table of docs/members.md from the decision. `KV_UPDATE_DOCS=1` writes it.
+//! Checks the startup table in docs/members.md against the decision logic. Set `KV_UPDATE_DOCS=1` to regenerate it.
 
 use std::{env, fs};
 
@@ -21,11 +21,11 @@ enum Stored {
     Superseded,
     /// n3 is a learner.
     WithLearner,
-    /// The same, and the node has seen its cluster work after the recovery of that learner.
+    /// Like `WithLearner`, but the node has seen its cluster working since the learner was recovered.
     Outlived,
 }
 
-/// What the node n1 finds. `others` are the answers at the addresses of n2 and n3.
+/// A startup scenario for node n1. `others` holds the responses from n2's and n3's addresses.
 struct Case {
     stored: Stored,
     own: Introduction,
