@@ -32,7 +32,7 @@ use crate::limits::{
 };
 use crate::service::Budget;
 
-/// Serves one port of the node `name`. Dropping the future closes the connections, and leaves the listener.
+/// Serves one port for the node `name`. Dropping the future closes the connections but keeps the listener open.
 pub(crate) async fn answer(
     listener: &mut dyn Listener,
     name: &str,
@@ -41,7 +41,7 @@ pub(crate) async fn answer(
     serve_port(listener, name, note, Channels::Accepted).await
 }
 
-/// Like [`answer`], but no gRPC channel becomes ready. So a client keeps sending its requests to other members.
+/// Like [`answer`], but never lets a gRPC channel become ready, so clients keep using other members.
 pub(crate) async fn answer_without_channels(
     listener: &mut dyn Listener,
     name: &str,
@@ -67,7 +67,7 @@ async fn serve_port(
     loop {
         while tasks.try_join_next().is_some() {}
         if tasks.len() >= MAX_CONNECTIONS_WHILE_WAITING {
-            // Idle connections must not make a probe fail.
+            // Close all connections, so that idle ones cannot lock out a health probe.
             tasks.shutdown().await;
         }
         match listener.accept().await {
@@ -116,8 +116,8 @@ async fn serve(
     Ok(())
 }
 
-/// Reads an HTTP/2 connection up to the start of its first request. A probe sends that at once, whereas a gRPC channel
-/// first waits for the server's settings.
+/// Reads an HTTP/2 connection up to its first `HEADERS` frame. A health probe sends that frame immediately, whereas a
+/// gRPC channel first waits for the server's `SETTINGS`.
 async fn await_request(stream: &mut BoxStream, bytes: &mut BytesMut) -> io::Result<()> {
     const PREFACE_BYTES: usize = 24;
     const FRAME_HEAD_BYTES: usize = 9;

@@ -57,7 +57,7 @@ fn known_work(request: &Request) -> impl Iterator<Item = (Work, usize)> + use<> 
     (request.effect == Effect::Copies).then_some((Work::CopyingWrite, 1)).into_iter().chain(long)
 }
 
-/// Repeats `try_reserve` until it succeeds, or until the client no longer waits.
+/// Retries `try_reserve` until it succeeds or the client gives up.
 async fn wait_for_memory<T>(reply: &Reply, try_reserve: impl Fn() -> Option<T>) -> Result<T, Refusal> {
     let attempt = || match reply.is_awaited() {
         true => try_reserve().map(Ok),
@@ -67,7 +67,8 @@ async fn wait_for_memory<T>(reply: &Reply, try_reserve: impl Fn() -> Option<T>) 
 }
 
 impl Service {
-    /// Executes a request once the store has memory to grow by its size. Only the leader waits for that memory.
+    /// Reserves memory for the data that a request adds to the store, then executes it. Only the leader waits for the
+    /// memory.
     pub(super) fn admit_request(self: &Arc<Self>, request: Request, reply: Reply) -> Submitted {
         let Some(bytes) = request.growth() else { return self.admit_work(request, reply) };
         if let Some(growth) = self.parts.memory.try_grow(bytes) {
@@ -131,7 +132,7 @@ impl Service {
         Submitted::done()
     }
 
-    /// Whether the write needs memory for its results. The node that forwards a write has reserved that memory.
+    /// Whether to reserve memory for the write's results. For a forwarded write, the forwarding node has already done so.
     fn reserves_results(&self, request: &Request, reply: &Reply) -> bool {
         request.costs.returns_values && !std::ptr::eq(reply.client(), &*self.peers)
     }
@@ -159,7 +160,7 @@ impl Service {
             self.check_deletion(request).await?;
         }
         let (mut admitted, client, caller) = (Admitted::default(), reply.client(), request.context.caller);
-        // For such a write, the limit on copied bytes is as high as the limit on returned bytes.
+        // Requesting whole results also raises the limit on copied bytes, so writes that copy need the same checks.
         if caller.wants_whole_results && (request.costs.returns_values || request.effect == Effect::Copies) {
             admitted = self.admit_long_results(request, reply).await?;
             if request.effect == Effect::Copies {
@@ -183,7 +184,7 @@ impl Service {
         Ok(admitted)
     }
 
-    /// Waits until a write with results of any length may start.
+    /// Acquires the memory and the permit for a write with arbitrarily large results.
     ///
     /// Invariant (no hold-and-wait): a write that waits for memory holds neither a permit nor a reservation. Otherwise
     /// the reservations of waiting writes could use up the memory that each of them needs.
@@ -214,7 +215,7 @@ impl Service {
         if available >= 2 * RESULT_COST_PER_BYTE * MAX_WHOLE_BYTES as u64 {
             return Ok(MAX_WHOLE_BYTES);
         }
-        // Writes before this one can make the results longer.
+        // Use all that fits in memory as the limit, because writes applied in the meantime can enlarge the results.
         let affordable = (available / RESULT_COST_PER_BYTE) as usize;
         let store = self.copy().await?;
         let Ok(Command::Transaction(transaction)) = Command::parse_wide(&request.command) else {
@@ -223,7 +224,7 @@ impl Service {
         if store.is_quick(&transaction) {
             return Ok(affordable);
         }
-        // A rejection contains a size, so only a user who may read the keys gets it.
+        // Check read permission first, because the rejection reveals the size of the data.
         let rights = store.access().rights(request.context.caller.user);
         rights.and_then(|rights| rights.reads(&transaction)).map_err(Refusal::Access)?;
         let command = request.command.clone();
@@ -243,7 +244,7 @@ impl Service {
         })
     }
 
-    /// Rejects a deletion that the node could not apply.
+    /// Rejects a deletion that would need too much memory to apply.
     async fn check_deletion(&self, request: &Request) -> Result<(), Rejected> {
         let store = self.copy().await?;
         let Ok(command) = Command::parse_wide(&request.command) else { return Ok(()) };
@@ -256,7 +257,7 @@ impl Service {
         Err(Rejected::TooLarge { bytes, most })
     }
 
-    /// Refuses a transaction whose copies exceed both the plain limit and the free part of the quota.
+    /// Rejects a transaction that would copy more than both `MAX_COPIED_BYTES` and the remaining quota.
     async fn check_copies(&self, command: &Bytes) -> Result<(), Refusal> {
         let store = self.copy().await?;
         let Ok(Command::Transaction(transaction)) = Command::parse_wide(command) else { return Ok(()) };
@@ -269,7 +270,7 @@ impl Service {
         }
     }
 
-    /// Returns the number of keys that a transaction visits in the applied state, or refuses it.
+    /// Counts the keys that a transaction would visit in the applied state, and rejects it if there are too many.
     async fn visits(&self, command: &Bytes, user: UserId, reply: &Reply) -> Result<u64, Refusal> {
         let _permit = self.permit(reply.client(), Work::Read).await;
         let store = self.copy().await?;
@@ -279,7 +280,7 @@ impl Service {
         if found <= MAX_VISITS_PER_WRITE {
             return Ok(found);
         }
-        // The refusal contains a number of keys, so only a user who may read them gets it.
+        // Check read permission first, because the error reveals the number of keys.
         store.access().rights(user).and_then(|rights| rights.reads(&transaction)).map_err(Refusal::Access)?;
         let limit = CommandError::Limit { field: Field::Query, found, least: 0, most: MAX_VISITS_PER_WRITE };
         Err(Refusal::BadRequest(BadRequest::Command(limit)))

@@ -41,7 +41,7 @@ impl Service {
     /// The active alarms, according to the entries that this node has applied.
     pub(crate) fn alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.parts.shared.alarms.list();
-        // Full disks or an old cluster version can keep the alarm from being committed.
+        // Include an uncommitted alarm, because full disks or an old cluster version can prevent the commit.
         let leads = self.observed.borrow().own_term_committed;
         if (leads || !self.replicates_alarms())
             && self.unreported.exists.load(Relaxed)
@@ -57,7 +57,7 @@ impl Service {
         alarms
     }
 
-    /// The alarms that affect this node. An automatic `CORRUPT` affects only its member.
+    /// The alarms that affect this node. An automatic `CORRUPT` alarm affects only the diverged member.
     pub(crate) fn own_alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.alarms();
         alarms.retain(|alarm| !alarm.is_divergence() || alarm.member == self.parts.local.node_id.get());
@@ -80,12 +80,12 @@ impl Service {
         self.was_full.swap(false, Relaxed) || self.is_full()
     }
 
-    /// Whether this node refuses writes that make the store larger, if it leads.
+    /// Whether this node, as leader, would reject writes that grow the store.
     pub(super) fn lacks_room(&self) -> bool {
         self.is_full() || self.parts.shared.alarms.is_manual(AlarmKind::NoSpace)
     }
 
-    /// Like [`lacks_room`](Self::lacks_room), on any member. Only the quota and the memory of the leader count.
+    /// Like [`lacks_room`](Self::lacks_room), but valid on any member. Only the leader's quota and memory matter.
     pub(super) fn cluster_lacks_room(&self) -> bool {
         if self.follows() && self.replicates_alarms() {
             has_no_space(&self.parts.shared.alarms.list()) || self.observed.borrow().lacks_room
@@ -94,7 +94,7 @@ impl Service {
         }
     }
 
-    /// Whether the store has reached its quota or fills the memory, or the disks are low on space.
+    /// Whether the quota is reached, memory is exhausted, or the disks are low on space.
     fn is_full(&self) -> bool {
         self.parts.shared.quota.is_reached()
             || self.parts.memory.refuses_writes()
@@ -116,7 +116,7 @@ impl Service {
         let mut was_full = false;
         loop {
             _ = timeout(PAUSE, self.unreported.found.notified()).await;
-            // A new leader needs the alarm until it has measured the store.
+            // A new leader keeps an existing alarm until it has measured the store itself.
             let Observation { own_term_committed: leads, term, .. } = *self.observed.borrow();
             let is_measured = self.parts.shared.quota.is_measured_in(term);
             let (is_full, alarms) = (self.is_full(), self.parts.shared.alarms.list());
@@ -132,7 +132,7 @@ impl Service {
                 Some(alarm) if is_measured && !is_full && !self.parts.memory.lacks_room() => {
                     ExtraCommand::ClearAlarm(alarm)
                 }
-                // During log replay, the local store can be larger than the cluster's current store.
+                // Wait for the measurement, because the local store can be temporarily oversized during log replay.
                 None if is_measured && self.unreported.exists.load(Relaxed) => {
                     ExtraCommand::RaiseAlarm(self.own_alarm())
                 }

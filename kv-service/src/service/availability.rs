@@ -17,14 +17,14 @@ use crate::node::health::{NetworkFault, StallDetector, stall_timeout};
 use crate::store::Store;
 use crate::tasks::notifier::Notifier;
 
-/// What is wrong with the node.
+/// The node's current health problems.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     /// The node has had no leader for two election timeouts.
     pub(crate) misses_leader: bool,
     /// The node has had no leader for [`NO_LEADER_TIMEOUT`].
     pub(crate) has_lost_leader: bool,
-    /// The node has watches, and has not caught up with a leader for a long time. Its disk may hang.
+    /// The node is serving watches but has not caught up with the leader for a long time, possibly due to a hung disk.
     pub(crate) is_stuck: bool,
     /// The node is no longer a member of its cluster.
     pub(crate) is_removed: bool,
@@ -44,7 +44,7 @@ impl Health {
         *self.0.borrow()
     }
 
-    /// Waits until `is_bad` is true for the condition, and returns this condition.
+    /// Waits until the condition satisfies `is_bad`, and returns it.
     pub(crate) async fn until(&self, is_bad: impl FnMut(&Condition) -> bool) -> Condition {
         *self.0.subscribe().wait_for(is_bad).await.expect("this value holds the sender")
     }
@@ -65,7 +65,8 @@ impl Health {
         tokio::join!(leader, progress, self.follow_pending_entries(&node, election_timeout));
     }
 
-    /// Reads need no disk, so they succeed while the disks of a majority hang. Only the pending entries show that.
+    /// Detects entries that stay unapplied, the only sign that a majority's disks are hung: reads need no disk and still
+    /// succeed.
     async fn follow_pending_entries(&self, node: &NodeHandle<Store>, election_timeout: Duration) {
         let mut detector = StallDetector::new(APPLY_CHECK_INTERVAL, election_timeout);
         while let Some(status) = node.status().await {
@@ -125,7 +126,7 @@ impl Service {
         stall_timeout(self.parts.election_timeout)
     }
 
-    /// Whether this node has had pending entries for too long, and has still applied none of them.
+    /// Whether a stall was detected and no entry has been applied since.
     pub(super) async fn is_stalled(&self) -> bool {
         let Some(stalled_at) = self.health().now().stalled_at else { return false };
         self.parts.node.status().await.is_none_or(|status| status.applied.index == stalled_at)

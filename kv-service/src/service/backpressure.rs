@@ -1,4 +1,4 @@
-//! Counts the bytes of one stream that its client has not read.
+//! Per-stream backpressure, based on the number of bytes that the client has not read yet.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,11 +9,11 @@ use tokio::sync::Notify;
 use super::budget::{Account, Share, Use};
 use crate::limits::{MAX_UNREAD_BYTES, MIN_CHARGED_RESPONSE_BYTES};
 
-/// The unread bytes of one stream. All clones share the same counter. The bytes also count towards the memory budget,
-/// which is the only limit that the streams of a connection share.
+/// Counts a stream's unread bytes. Clones share the counter. The bytes are also charged to the memory budget, which is
+/// the only limit shared by a connection's streams.
 ///
-/// Invariant (bounded answers): a stream produces its next response only while it has at most [`MAX_UNREAD_BYTES`]
-/// unread, and the budget admits that answer.
+/// Invariant (bounded answers): a stream produces its next response only if at most [`MAX_UNREAD_BYTES`] are unread and
+/// the response fits in the budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Backpressure(Arc<Counter>);
 
@@ -40,17 +40,17 @@ impl Backpressure {
         self.0.bytes.load(Ordering::SeqCst)
     }
 
-    /// Whether the client has read enough of this stream.
+    /// Whether the unread bytes are within the per-stream limit.
     pub(crate) fn is_ready(&self) -> bool {
         self.unread() <= MAX_UNREAD_BYTES
     }
 
-    /// Whether the client has read enough, and the budget has memory for a response of this length.
+    /// Whether the stream is within its limit and a response of this length fits in the budget.
     pub(crate) fn admits(&self, bytes: usize) -> bool {
         self.is_ready() && self.0.memory.admits(Use::Unread, bytes)
     }
 
-    /// Like [`admits`](Self::admits), and keeps the memory from other streams while this one builds its response.
+    /// Like [`admits`](Self::admits), but also reserves the memory while the response is being built.
     pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Share> {
         self.admits(bytes).then(|| self.0.memory.charge(Use::Encoding, bytes))
     }

@@ -18,7 +18,7 @@ use crate::store::Store;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WithoutLeader {
     Refuses,
-    /// The backup has all entries of the node's log, as after `kvd recover`.
+    /// Builds the backup from every entry in the node's own log, as `kvd recover` would.
     SavesOwnLog,
 }
 
@@ -41,8 +41,8 @@ impl Service {
                 copy = self.current_copy_after_election(user) => copy?,
             },
         };
-        // The copy gets a new signing secret, so that a reader of the backup cannot create tokens for
-        // this cluster. That step copies all users and roles.
+        // Replace the signing secret, so that the backup cannot be used to forge tokens for this cluster. This runs on a
+        // worker because it copies all users and roles.
         let copy = self.workers().run(async move {
             copy.replace_secret();
             copy
@@ -71,8 +71,8 @@ impl Service {
         }
     }
 
-    /// A node that restarted without a leader has applied only its snapshot, and a follower may have acknowledged
-    /// entries that it has not applied. The rest of the log is therefore replayed onto the copy.
+    /// Copies the store and replays the rest of the log onto the copy. A node that restarted without a leader has applied
+    /// only its snapshot, and a follower may have acknowledged entries that it has not applied.
     async fn copy_of_own_log(&self, user: UserId) -> Result<Store, Refusal> {
         self.access().rights(user).and_then(|rights| rights.everything()).map_err(Refusal::Access)?;
         let copied =

@@ -37,26 +37,26 @@ use crate::limits::{
 pub(crate) enum Use {
     /// A request that has not arrived completely.
     Arriving,
-    /// Like `Arriving`, from a client that must log in first.
+    /// Like `Arriving`, from an unauthenticated client.
     Anonymous,
-    /// The whole length of a request that is still arriving. Such a request can wait for its memory.
+    /// An up-front reservation for the full size of a request that is still arriving. The request may wait for it.
     Expected,
-    /// A request that the node executes.
+    /// A request that is being executed.
     Running,
     /// The results that a running write may return.
     Results,
-    /// The pages that a call has collected for its response. They leave memory for the next page.
+    /// The pages that a call has collected for its response so far. They must leave enough memory to fetch the next page.
     Pages,
     /// A response that the node is still encoding. Its holder must not wait for the client, because eviction ignores
     /// it.
     Encoding,
     /// A response that the client has not read.
     Unread,
-    /// A stream, a watch or a waiting lock, which can stay open indefinitely.
+    /// A stream, a watch or a pending lock request, any of which can stay open indefinitely.
     Open,
 }
 
-/// What happens to a call that does not get its memory.
+/// What a call does when its reservation is denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OnShortage {
     Wait,
@@ -107,20 +107,20 @@ pub(crate) struct Budget {
     pressure: Pressure,
     accounts: Mutex<BTreeMap<u64, Weak<Account>>>,
     last_id: AtomicU64,
-    /// Notified when an account does not get the memory that it asks for.
+    /// Notified when a reservation is denied.
     shortage: Notify,
     /// The shortfalls left behind by closed connections: for calls, and for [`Use::Open`].
     closed_shortfalls: [Shortfall; 2],
     evictions: AtomicU64,
 }
 
-/// The memory of one connection.
+/// Tracks the memory held by one connection.
 #[derive(Debug)]
 pub(crate) struct Account {
     budget: Arc<Budget>,
     id: u64,
     held: Counters,
-    /// The total of the bytes that the client has sent and read.
+    /// The total number of bytes sent and read by the client.
     transferred: AtomicUsize,
     call_shortfall: Shortfall,
     open_shortfall: Shortfall,
@@ -128,7 +128,7 @@ pub(crate) struct Account {
     delayed_requests: AtomicUsize,
     /// The reads that were refused for lack of memory, and that the node is retrying.
     retried_reads: AtomicUsize,
-    /// Lets one task per connection poll frequently for memory, while the others queue.
+    /// Lets only one task per connection poll for memory at a high rate. Other tasks queue here.
     polling: Semaphore,
     may_be_evicted: Notify,
     stalled: Stalled,
@@ -136,7 +136,7 @@ pub(crate) struct Account {
     is_restricted: AtomicBool,
 }
 
-/// Memory of an [`Account`]. Dropping the share releases it.
+/// A memory reservation in an [`Account`], released on drop.
 #[derive(Debug)]
 pub(crate) struct Share {
     account: Option<Arc<Account>>,
@@ -144,7 +144,7 @@ pub(crate) struct Share {
     bytes: usize,
 }
 
-/// Adds one to a counter until it is dropped.
+/// Increments a counter, and decrements it on drop.
 struct CountGuard<'a>(&'a AtomicUsize);
 
 impl<'a> CountGuard<'a> {
@@ -186,7 +186,7 @@ impl Budget {
         self.total() / 5 * 3
     }
 
-    /// The used part of the budget. The allocator rounds sizes up and leaves gaps, which adds a quarter.
+    /// The bytes in use, plus 25% for allocator rounding and fragmentation.
     pub(crate) fn used(&self) -> usize {
         let bytes = self.used.sum(Use::CALLS) + self.used.sum(&[Use::Open]);
         bytes + bytes / 4
@@ -243,7 +243,7 @@ impl Account {
         let held = bytes
             + self.held(match purpose {
                 Use::Open => &[Use::Open],
-                // A request releases its memory only after its response, so it must not block responses.
+                // Ignore request memory: it is released only after the response, so counting it could deadlock.
                 Use::Results | Use::Encoding | Use::Unread => Use::RESPONSES,
                 Use::Arriving | Use::Anonymous | Use::Expected | Use::Running | Use::Pages => Use::CALLS,
             });
@@ -264,9 +264,10 @@ impl Account {
         };
         let reserve = match held {
             ..=MAX_SMALL_CONNECTION_BYTES => 0,
-            // Otherwise a backlog takes all that an eviction frees, before a client with a single read retries.
+            // Hold back a connection that is retrying several reads. It would otherwise take all the memory freed by an
+            // eviction before a client with a single read could retry.
             _ if length > MAX_SHORT_RESERVATION_BYTES && self.retried_reads.load(Relaxed) > 1 => total / 8,
-            // The long requests of a connection leave memory for its short ones.
+            // A connection's large requests must leave headroom for its small ones.
             _ if length > MAX_SHORT_RESERVATION_BYTES => total / 16,
             _ => total / 32,
         };
@@ -280,12 +281,12 @@ impl Account {
         fits
     }
 
-    /// Counts a refused read as being retried, until the result is dropped.
+    /// Marks a refused read as being retried until the returned guard is dropped.
     pub(crate) fn retry_read(&self) -> impl Send + '_ {
         CountGuard::new(&self.retried_reads)
     }
 
-    /// Counts memory that is already in use.
+    /// Charges memory that is already allocated, without checking any limit.
     pub(crate) fn charge(self: &Arc<Self>, purpose: Use, bytes: usize) -> Share {
         self.add(purpose, bytes);
         Share { account: Some(Arc::clone(self)), purpose, bytes }
@@ -295,7 +296,7 @@ impl Account {
         self.admits(purpose, bytes).then(|| self.charge(purpose, bytes))
     }
 
-    /// Like [`try_take`](Self::try_take), for a call that fails without the memory.
+    /// Like [`try_take`](Self::try_take), for a call that fails instead of waiting.
     pub(crate) fn try_take_now(self: &Arc<Self>, purpose: Use, bytes: usize) -> Option<Share> {
         self.admits_part(purpose, bytes, bytes, OnShortage::Fail).then(|| self.charge(purpose, bytes))
     }
@@ -305,8 +306,8 @@ impl Account {
         self.poll_until(|| self.try_take(purpose, bytes)).await
     }
 
-    /// Repeats `attempt` until it succeeds. Waiting connections poll, because a queue would put a small request
-    /// behind the large ones, and waking all of them at each release would cost too much.
+    /// Retries `attempt` with backoff until it succeeds. Polling is deliberate: a queue would block small requests behind
+    /// large ones, and waking every waiter on each release would be too expensive.
     pub(crate) async fn poll_until<T>(&self, mut attempt: impl FnMut() -> Option<T>) -> T {
         if let Some(done) = attempt() {
             return done;
@@ -315,7 +316,7 @@ impl Account {
             let (mut polling, mut pause) = (None, INITIAL_MEMORY_BACKOFF);
             loop {
                 if polling.is_none() {
-                    // The holder of the permit can be a suspended future, or wait for another kind of memory.
+                    // Time out, because the permit holder may be suspended or waiting for another kind of memory.
                     polling = timeout(5 * MAX_MEMORY_BACKOFF, self.polling.acquire()).await.ok();
                 }
                 if let Some(done) = attempt() {
@@ -328,7 +329,7 @@ impl Account {
         .await
     }
 
-    /// Counts a complete response until the last slice of it is dropped. Ignores short responses.
+    /// Charges a response to this account until its last slice is dropped. Small responses are not charged.
     pub(crate) fn unread(self: &Arc<Self>, answer: impl Into<Bytes>) -> Bytes {
         let answer = answer.into();
         match answer.len() {
@@ -361,10 +362,10 @@ impl Account {
         self.transferred.fetch_add(bytes, Relaxed);
     }
 
-    /// Waits until the connection is not saturated, and counts the memory of a request that has arrived completely.
+    /// Waits until the connection is not saturated, then charges the memory to execute a fully received request.
     ///
-    /// A request needs twice its length once it runs, and interleaved uploads complete together. If they all started at
-    /// once, they would take the memory for the last bytes of the others, which cannot wait.
+    /// A running request needs twice its length, and interleaved uploads finish at about the same time. Starting them all
+    /// at once would leave no memory for the uploads that are still arriving, which would then be rejected.
     pub(crate) async fn start_long_request(self: &Arc<Self>, bytes: usize) -> Share {
         self.poll_until(|| (!self.is_saturated()).then(|| self.charge(Use::Running, bytes))).await
     }
@@ -398,7 +399,7 @@ impl Share {
         self.bytes
     }
 
-    /// Sets the size of memory that is already in use.
+    /// Resizes the share without checking any limit, for memory that is already allocated.
     pub(crate) fn resize(&mut self, bytes: usize) {
         if let Some(account) = &self.account {
             account.add(self.purpose, bytes.saturating_sub(self.bytes));
@@ -407,7 +408,7 @@ impl Share {
         self.bytes = bytes;
     }
 
-    /// Sets the size, if the account may hold that much.
+    /// Resizes the share if the budget allows it. Returns whether it did.
     pub(crate) fn try_resize(&mut self, bytes: usize) -> bool {
         let admits = |account: &Arc<Account>| {
             account.admits_part(self.purpose, bytes - self.bytes, bytes, OnShortage::Fail)

@@ -21,13 +21,13 @@ pub(crate) struct Client {
     /// The address of the client's machine.
     pub(crate) source: Option<IpAddr>,
     pub(crate) memory: Arc<Account>,
-    /// `None` for the other nodes, which count their clients themselves.
+    /// `None` for forwarded requests, which the forwarding node has already metered.
     pub(crate) meter: Option<Arc<Meter>>,
     /// Whether a restricted connection has sent a request outside its scope.
     pub(crate) was_refused: Arc<AtomicBool>,
     pub(super) permits: Permits,
-    /// The expected length of the next results. The real length is known only after a write is applied, when the
-    /// node can no longer refuse the write.
+    /// The estimated result size of the next write. The actual size is known only after the write is applied, when it is
+    /// too late to reject it.
     expected_results: AtomicUsize,
 }
 
@@ -59,7 +59,7 @@ impl Client {
         }
     }
 
-    /// Counts an open watch until the result is dropped.
+    /// Counts a watch as open until the returned guard is dropped.
     pub(crate) fn watching(&self) -> Option<Watching> {
         self.meter.as_ref().map(Meter::watching)
     }
@@ -71,7 +71,7 @@ impl Client {
         may_start.then(|| self.memory.try_take(Use::Results, bytes))?
     }
 
-    /// Adapts the next reservation to results of this length.
+    /// Updates the result size estimate with an observed size.
     pub(super) fn note_results(&self, bytes: usize) {
         let expected = bytes.max(self.expected_results.load(Ordering::Relaxed) / 4 * 3);
         self.expected_results.store(

@@ -37,7 +37,7 @@ struct Findings {
     has_difference: bool,
     /// The other members that stopped serving keys because they diverged.
     refusing: Vec<NodeId>,
-    /// The voters of the majority from which this node differs.
+    /// The voters in the majority that this node disagrees with.
     majority: Vec<NodeId>,
 }
 
@@ -136,7 +136,7 @@ impl Service {
                 findings.own = before.own.or(Some(index));
                 findings.majority = majority;
             }
-            // After a restart, the node replays entries from before the divergence, where the hashes still agree.
+            // Only a later index clears the finding, because a restarted node replays entries from before it diverged.
             Some(Verdict::Agrees { index }) if before.own.is_some_and(|since| index > since) => {
                 tracing::info!(index, "this node's data matches the majority again");
                 findings.own = None;
@@ -172,7 +172,7 @@ impl Service {
     }
 }
 
-/// The hash of each member, by the index of the entry.
+/// Each member's state hash, by log index.
 struct Hashes<'a>(BTreeMap<u64, BTreeMap<NodeId, &'a str>>);
 
 #[derive(Debug, PartialEq, Eq)]
@@ -186,7 +186,7 @@ impl<'a> Hashes<'a> {
         let mut hashes = BTreeMap::<_, BTreeMap<_, _>>::new();
         for NodeStatus { node_id, store, .. } in statuses {
             let Some(id) = super::status::parse_id(node_id) else { continue };
-            // An idle cluster reaches no checkpoint, but its members have applied the same entries.
+            // Include the current hash: an idle cluster reaches no checkpoint, but all members are at the same index.
             for known in store.checkpoints.iter().chain([&store.state_hash]).filter(|known| known.index > 0) {
                 hashes.entry(known.index).or_default().insert(id, known.hash.as_str());
             }
@@ -194,7 +194,7 @@ impl<'a> Hashes<'a> {
         Self(hashes)
     }
 
-    /// Whether the newest entry that several members have in common shows a difference, for any member.
+    /// Whether any hashes differ. Each member is checked at the latest index that it shares with another member.
     fn have_difference(&self) -> bool {
         let mut judged = Vec::new();
         for members in self.0.values().rev().filter(|members| members.len() > 1) {

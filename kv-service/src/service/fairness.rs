@@ -20,14 +20,15 @@ pub(crate) enum Work {
     Read,
     /// A read of any number of keys, on its own thread.
     LongRead,
-    /// A transaction that changes nothing, and visits more keys than a write may visit. It can run until its deadline,
-    /// so it has its own queue.
+    /// A read-only transaction that visits more keys than a write is allowed to. It can run until its deadline, so it has
+    /// its own queue.
     VeryLongRead,
-    /// A follower waits for a long read of the leader, where all forwarded requests share one connection's permits.
+    /// A long read forwarded to the leader. Limited here because, on the leader, all forwarded requests share one
+    /// connection's permits.
     ForwardedRead,
-    /// A watch reads changes.
+    /// A read of the changes for a watch.
     Watch,
-    /// A write that reads ranges. All later writes wait for it, on all nodes. Its size is the number of visited keys.
+    /// A write that scans ranges, blocking later writes on every node. Its size is the number of keys visited.
     ScanningWrite,
     /// A write with a long command. Its size is in bytes.
     LongWrite,
@@ -51,7 +52,7 @@ impl Work {
         Self::LongResults,
     ];
 
-    /// Work above the limit of a connection runs alone on that connection.
+    /// The permits needed for work of this size, capped at the per-connection limit so that oversized work runs alone.
     fn permits(self, size: usize) -> u32 {
         size.min(self.limits().per_connection) as u32
     }
@@ -74,7 +75,7 @@ impl Work {
 #[derive(Debug)]
 pub(crate) struct Permits([Arc<Semaphore>; Work::ALL.len()]);
 
-/// Allows one piece of work, until it is dropped.
+/// Permission to run one piece of work, released on drop.
 pub(crate) struct Permit {
     _connection: OwnedSemaphorePermit,
     _node: OwnedSemaphorePermit,
@@ -94,7 +95,7 @@ impl Permits {
         Arc::clone(&self.0[work as usize])
     }
 
-    /// Waits for a permit of this node.
+    /// Acquires permits from `connection`, and then from the node (`self`).
     pub(super) async fn acquire(&self, connection: &Self, work: Work, size: usize) -> Permit {
         let _connection = connection
             .of(work)

@@ -27,9 +27,9 @@ use crate::node::calls::Message;
 use crate::node::calls::forward::{Forwarded, Repeat};
 use crate::tasks::workers::spawn;
 
-/// Who can answer a request.
+/// The outcome of trying to forward a request to the leader.
 pub(super) enum Route {
-    /// The leader has answered, or the request has failed.
+    /// The leader responded, or the request failed.
     Answered(Answered),
     /// This node has become the leader.
     Here,
@@ -37,7 +37,7 @@ pub(super) enum Route {
     OldLeader,
 }
 
-/// Why writes at this node do not complete.
+/// Why writes sent to this node cannot complete.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WriteCheckError {
     #[error("writes do not complete: this node or its leader has stopped applying log entries")]
@@ -142,7 +142,7 @@ fn is_long_read(body: &Body) -> bool {
     }
 }
 
-/// The timeout of a request that must end at `deadline`. It is never 0, which means the default.
+/// The milliseconds left until `deadline`. At least 1, because 0 selects the default timeout.
 pub(super) fn millis_until(deadline: Instant) -> u32 {
     u32::try_from(deadline.saturating_duration_since(Instant::now()).as_millis()).unwrap_or(u32::MAX).max(1)
 }

@@ -20,10 +20,10 @@ use crate::node::data_dir::SmallFile;
 use crate::node::health::{Problem, ProblemKind};
 
 impl Service {
-    /// What the guards have found, the most serious problem first.
+    /// The problems that the guards have detected, most serious first.
     pub(super) fn guard_problems(&self) -> Vec<Problem> {
         let shortage = self.memory_shortage();
-        // A node with too little memory also stalls, and its disks should not be blamed.
+        // A memory shortage also causes a stall. Suppress the stall message, which would wrongly blame the disks.
         let stall = if shortage.is_some() { None } else { self.stall() };
         let single = [
             (ProblemKind::Diverged, self.own_divergence()),
@@ -72,14 +72,14 @@ impl Service {
 
     fn warnings_of_credentials(&self) -> Vec<String> {
         let mut warnings = self.expiring_certificates();
-        // Both ports can use the same files.
+        // Deduplicate, because the client and peer ports can use the same TLS files.
         warnings.extend(self.parts.tls.iter().flat_map(|tls| tls.risks()).collect::<BTreeSet<_>>());
         warnings.extend(self.locked_out_root());
         warnings
     }
 
     fn locked_out_root(&self) -> Option<String> {
-        let text = "no client can log in as root at this node: no user with that role has a password, and certificate \
+        let text = "no client can log in as root at this node: no user with the root role has a password, and certificate \
             authentication is off. Start the node with TLS, --client-ca and --client-cert-users (etcd's \
             --trusted-ca-file and --client-cert-auth), and use a certificate with the common name root";
         let is_locked_out =
@@ -106,9 +106,9 @@ impl Service {
         Some(fault.describe(self.observed.borrow().configuration.as_deref()))
     }
 
-    /// Whether another cluster expects one of its members at the address of this node. Either this node has lost its
-    /// directory and has created a second cluster, or the other cluster has an outdated address. The node cannot tell
-    /// which, so it keeps serving.
+    /// Reports that another cluster expects one of its members at this node's address. Either this node lost its data
+    /// directory and bootstrapped a second cluster, or the other cluster has a stale address. The node cannot tell which,
+    /// so it keeps serving.
     fn foreign_callers(&self) -> Option<String> {
         let ForeignCaller { caller, cluster_id, expected, at, .. } =
             self.parts.forwarder.calls.peers().foreign_caller()?;
@@ -143,7 +143,7 @@ impl Service {
         copies.into_iter().map(describe).collect()
     }
 
-    /// Each certificate on which connections depend.
+    /// The expiry times of all TLS certificates in use.
     pub(super) fn certificates(&self) -> Vec<Expiry> {
         let mut all = Vec::new();
         for expiry in self.parts.tls.iter().flat_map(|tls| tls.expiries()) {
@@ -158,8 +158,8 @@ impl Service {
         let now = SystemTime::now();
         let describe = |Expiry { path, subject, at, .. }| {
             format!(
-                "the certificate {subject:?} in {} {} at {}, and new connections that depend on it fail from then on: \
-                 renew it, and replace the file. The node needs no restart",
+                "the certificate {subject:?} in {} {} at {}, after which new connections that depend on it fail: renew \
+                 it, and replace the file. No restart is needed",
                 path.display(),
                 if at < now { "has expired" } else { "expires" },
                 format_rfc3339_seconds(at)

@@ -19,7 +19,7 @@ impl LeaseIds {
         Self(AtomicU64::new(MIN_CHOSEN_LEASE_ID + Rng::new(!seed).below(8 * MIN_CHOSEN_LEASE_ID)))
     }
 
-    /// The command that grants a lease with the next id.
+    /// Encodes a `GrantLease` command with the next ID.
     pub(super) fn grant(&self, ttl_ms: u64) -> Bytes {
         let (lease, mut bytes) = (self.0.fetch_add(1, Ordering::Relaxed), Vec::new());
         Command::GrantLease { lease, ttl_ms }.encode_wide(&mut bytes).expect("the request was checked");

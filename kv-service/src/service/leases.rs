@@ -16,12 +16,11 @@ use crate::store::{Lease, Store};
 use crate::tasks::lease_expiry::LeaseTimes;
 use crate::tasks::workers::spawn;
 
-/// A request for the keys after this one gets only the status of a lease, for which the user
-/// needs no permission.
+/// A cursor that sorts after every key. Pass it to fetch a lease's status without its keys, which requires no permission.
 pub(crate) const AFTER_ALL_KEYS: [u8; MAX_KEY_BYTES] = [u8::MAX; MAX_KEY_BYTES];
 
 impl Service {
-    /// Returns the status of a lease, and some of its keys.
+    /// Responds with a lease's status and one page of its keys.
     pub(super) fn show_lease(
         self: &Arc<Self>,
         lease: u64,

@@ -40,12 +40,11 @@ pub(super) struct Logins {
     /// The failed logins. They are cached so that clients that keep sending an old password do not
     /// fill the queue for password checks.
     wrong: LoginCache,
-    /// Allows one calculation of a password's hash at a time, so that wrong passwords cannot
-    /// overload the node.
+    /// Serializes password hashing, so that a flood of wrong passwords cannot overload the node.
     queue: Queue,
     /// A second queue only for existing users, see [`Logins::check`].
     early: Queue,
-    /// A lock for each login that is being checked. Equal logins wait there, and take no place in the queues.
+    /// One lock per login being verified. Identical logins wait on it instead of occupying queue slots.
     running: Mutex<HashMap<Login, Weak<tokio::sync::Mutex<()>>>>,
     failures: Mutex<Failures>,
     /// Whether this node has applied all entries that were committed before its start. Until then, it
@@ -53,7 +52,7 @@ pub(super) struct Logins {
     is_up_to_date: AtomicBool,
 }
 
-/// Limits the warnings about failed logins.
+/// Rate-limits the warnings about failed logins.
 #[derive(Debug, Default)]
 struct Failures {
     unreported: u64,
@@ -61,7 +60,7 @@ struct Failures {
 }
 
 impl Failures {
-    /// Counts a failure. If a warning is due, returns the number of failures since the last one.
+    /// Counts a failure. If a warning is due, returns the number of failures since the previous warning.
     fn add(&mut self, now: Instant) -> Option<u64> {
         self.unreported += 1;
         self.reported_at.is_none_or(|at| now >= at + LOGIN_WARNING_INTERVAL).then(|| {
@@ -95,7 +94,7 @@ impl Service {
     /// before it started.
     ///
     /// # Errors
-    /// No node leads, or this node does not apply these entries within [`ACCESS_CATCH_UP_TIMEOUT`].
+    /// There is no leader, or this node does not catch up within [`ACCESS_CATCH_UP_TIMEOUT`].
     pub(crate) async fn sure_access(&self) -> Result<Arc<Access>, Refusal> {
         if !self.knows_access() {
             let late = |_elapsed| Refusal::NotApplied(Reason::DeadlinePassed);
@@ -127,7 +126,7 @@ impl Service {
         }
     }
 
-    /// Gives a restored cluster its token-signing secret, if this node leads.
+    /// On the leader, proposes a token-signing secret for a restored cluster.
     async fn propose_secret(&self) {
         let (Ok(term), clock) = (self.own_term(), &self.parts.shared.clock) else { return };
         // Once the clock is anchored in this term, the node has applied any secret that an earlier leader set.
@@ -154,7 +153,7 @@ impl Service {
         Ok(())
     }
 
-    /// Converts the field `hashedPassword` of the etcd API to a new password.
+    /// Converts etcd's `hashedPassword` field to the internal form of a new password.
     pub(crate) async fn hashed_password(&self, hashed: &str) -> Result<Secret, &'static str> {
         // A node that has just started may not know the cluster version yet.
         drop(self.sure_access().await);
@@ -187,15 +186,15 @@ impl Service {
         credentials: &Credentials,
         source: Option<IpAddr>,
     ) -> Result<UserId, Refusal> {
-        // If the node cannot catch up with the leader, it uses its own list of users, which may be
-        // stale. So an operator can log in even while the cluster has no leader.
+        // If catching up fails, fall back to the local, possibly stale user list, so that an operator can log in even
+        // while the cluster has no leader.
         drop(self.sure_access().await);
         self.wait_for_secret().await?;
         let access = self.access();
         if let Some(user) = self.identify(&access, credentials, source).await? {
             return Ok(user);
         }
-        // This node may not have applied the entry that adds the user. So it catches up and checks again.
+        // The user may have been added by an entry that is not applied here yet, so catch up and check again.
         if access.is_enabled() {
             self.catch_up().await?;
         }
@@ -217,7 +216,7 @@ impl Service {
     /// Returns the user with these credentials, or `None` if they are wrong.
     ///
     /// # Errors
-    /// [`Refusal::Busy`]: too many clients wait until their password is checked.
+    /// [`Refusal::Busy`]: the password verification queue is full.
     async fn identify(
         &self,
         access: &Access,
@@ -285,7 +284,7 @@ impl Service {
         });
     }
 
-    /// Answers with the users and roles that the user may see.
+    /// Responds with the users and roles that `user` may see.
     pub(super) fn show_access(self: &Arc<Self>, user: UserId, deadline: Instant, reply: Reply) {
         let service = Arc::clone(self);
         self.workers().spawn(async move {
@@ -296,7 +295,7 @@ impl Service {
                 Ok(permit) => permit,
                 Err(refusal) => return reply.send(service.refused(refusal)),
             };
-            // Without this, each request would release its permit before the next one asks for it.
+            // Yield while holding the permit. Otherwise it would never be contended, and would limit nothing.
             yield_now().await;
             if !reply.is_awaited() {
                 return reply.send(service.refused(Refusal::Busy));
@@ -339,7 +338,7 @@ impl Logins {
         }
         let (turn, right, copies) =
             (self.early.join(client), self.right.clone(), (hash.clone(), password.clone()));
-        // The task continues if the main queue refuses the client. The next attempt then finds the result.
+        // Spawn a task, so that a success is cached for the client's retry even if the main queue rejects this attempt.
         let early = tokio::spawn(async move {
             let turn = turn.await.ok()?;
             let check = move || {
@@ -389,7 +388,7 @@ impl Logins {
         tokio::task::spawn_blocking(check).await.map_err(|_stopping| Refusal::Busy)
     }
 
-    /// Replaces the password in a change with its hash. Returns `None` if too many changes wait.
+    /// Replaces the password in a change with its hash. Returns `None` if the hashing queue is full.
     async fn hash_password(
         &self,
         change: AccessChange,
@@ -412,7 +411,7 @@ impl Logins {
         let Some(failures) = due else { return };
         let user = match credentials {
             Credentials::Password { user, .. } if access.find(user).is_some() => user,
-            // An unknown name can be a password in the wrong field.
+            // Never log an unknown name: it could be a password typed into the wrong field.
             Credentials::Password { .. } => "(unknown)",
             Credentials::Token(_) => "(token)",
         };
@@ -440,8 +439,8 @@ impl LoginCache {
     }
 }
 
-/// The credentials with which this node connects to the client port of an old node, or `None` if the cluster
-/// never had users.
+/// The credentials for connecting to the client port of a node that runs an older release, or `None` if the cluster never
+/// had users.
 pub(super) fn own_credentials(access: &SharedAccess) -> Option<Credentials> {
     token(&access.get(), UserId::CLUSTER).map(Credentials::Token)
 }

@@ -25,7 +25,7 @@ use crate::node::reconfiguration::{self, Unchanged};
 use crate::store::Rights;
 use crate::tasks::workers::spawn;
 
-/// A request of an operator.
+/// An operator's request to change the membership or transfer leadership.
 pub(super) enum MemberRequest {
     Members { changes: Vec<protocol::MemberChange>, force: bool },
     Leader { to: Option<u64> },
@@ -151,7 +151,7 @@ fn count(members: usize) -> u32 {
     u32::try_from(members).unwrap_or(u32::MAX)
 }
 
-/// Converts a change to the type of the consensus module.
+/// Converts a membership change from its wire type to the Raft core's type.
 fn core_change(change: protocol::MemberChange) -> Result<MemberChange, ChangeRefusal> {
     let node = |id| NodeId::new(id).ok_or(ChangeRefusal::NoId);
     Ok(match change {
@@ -175,7 +175,7 @@ fn core_change(change: protocol::MemberChange) -> Result<MemberChange, ChangeRef
     })
 }
 
-/// Converts an error of the consensus module to the type of the protocol.
+/// Converts a Raft core error to its wire type.
 const fn unchanged(error: ChangeError) -> ChangeRefusal {
     match error {
         ChangeError::Unchanged => ChangeRefusal::Unchanged,

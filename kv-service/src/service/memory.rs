@@ -104,12 +104,13 @@ impl Service {
             .to_owned();
         let competitors = memory.competitors().join(" and ");
         if !competitors.is_empty() {
-            text += &format!(". At this leader, {competitors} take memory from the keys: reduce those first");
+            text +=
+                &format!(". On this leader, {competitors} leave less memory for keys: reduce those first");
         }
         Some(text)
     }
 
-    /// Why this node serves no keys, if they do not fit into its memory.
+    /// The error message to return if the store does not fit in this node's memory.
     pub(crate) fn memory_shortage(&self) -> Option<String> {
         self.parts.memory.is_too_small().then(|| self.parts.memory.shortage())
     }

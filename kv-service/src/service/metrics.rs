@@ -1,8 +1,7 @@
-//! Measures the requests of clients, and creates the `/metrics` page for Prometheus.
+//! Collects client request metrics and renders the Prometheus `/metrics` page.
 //!
-//! The measurements of the log, the network and the consensus module come from `raft-log`,
-//! `raft-net` and `raft-core`. If etcd has an equivalent metric, the page repeats the value under
-//! etcd's name, so that dashboards for etcd work without changes.
+//! Log, network and consensus metrics come from `raft-log`, `raft-net` and `raft-core`. A metric with an etcd equivalent
+//! is also exported under etcd's name, so that etcd dashboards work unchanged.
 
 mod etcd;
 mod grpc;
@@ -24,7 +23,7 @@ pub(crate) use process::Usage;
 use super::Service;
 use crate::store::Store;
 
-/// The kind of a request, as a label of the metrics.
+/// The request kind, used as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Read,
@@ -32,7 +31,7 @@ pub(crate) enum Kind {
     RenewLease,
     /// Requests about members, users, the status, and leases (except renewals).
     Admin,
-    /// A request of a watch, which can wait for changes for a long time. Its duration is not measured.
+    /// A watch request. It may block for a long time, so its latency is not measured.
     Watch,
 }
 
@@ -64,7 +63,7 @@ impl Kind {
     }
 }
 
-/// The labels for the reasons of refusals.
+/// The label values for refusal reasons.
 const REASONS: [&str; 9] = [
     "not_leader",
     "no_leader",
@@ -77,27 +76,27 @@ const REASONS: [&str; 9] = [
     "access",
 ];
 
-/// What the service has measured since the node started.
+/// Request metrics since startup.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
-    /// The time from the request to its response, for each kind.
+    /// Request latency, by kind.
     durations: [Histogram; Kind::ALL.len()],
     refused: [Counter; REASONS.len()],
-    /// The writes that have failed for lack of a leader or of a majority.
+    /// Writes that failed because there was no leader or quorum.
     failed_writes: Counter,
-    /// The reads that have failed for the same reasons.
+    /// Reads that failed because there was no leader or quorum.
     failed_reads: Counter,
     passed_probes: Counter,
     failed_probes: Counter,
 }
 
 impl Requests {
-    /// The durations of the reads and of the writes.
+    /// The read and write latency histograms.
     pub(crate) const fn reads_and_writes(&self) -> [&Histogram; 2] {
         [&self.durations[Kind::Read as usize], &self.durations[Kind::Write as usize]]
     }
 
-    /// Counts an answered request, which began at the given time.
+    /// Records a completed request that started at `began`.
     pub(crate) fn answered(&self, kind: Kind, began: Instant, refusal: Option<&Refusal>) {
         let duration = if kind == Kind::Watch { Duration::ZERO } else { began.elapsed() };
         self.durations[kind as usize].record(duration);
@@ -115,7 +114,7 @@ impl Requests {
 }
 
 impl Service {
-    /// Counts a response of `/health`.
+    /// Records the result of a `/health` probe.
     pub(crate) fn count_probe(&self, passes: bool) {
         (if passes { &self.requests.passed_probes } else { &self.requests.failed_probes }).add(1);
     }

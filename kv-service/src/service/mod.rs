@@ -1,12 +1,12 @@
-//! Executes the requests of clients.
+//! Executes client requests.
 //!
 //! ```text
 //!  protocol: decode ─► Service ─► node          (a write, or a read of the store)
 //!            encode ◄─ Reply ◄─────┘
 //! ```
-//! The service does not depend on a protocol. Each protocol (native or etcd) checks and decodes its requests, and its
-//! [`ReplySink`] encodes the responses. The node's task, which runs Raft and applies entries, calls the outlet directly
-//! with each result. So a write or a short read needs no task of its own. The methods of the service run on any thread.
+//! The service is protocol-independent. Each protocol (native or etcd) validates and decodes its requests, and its
+//! [`ReplySink`] encodes the responses. The node's task, which runs Raft and applies entries, passes each result directly
+//! to the sink, so writes and short reads need no task of their own. Service methods may run on any thread.
 
 mod admission;
 mod alarms;
@@ -117,7 +117,7 @@ pub(crate) struct Service {
     last_scan: LastScan,
     unreported: alarms::Unreported,
     old_leader: OldLeader,
-    /// The source of random waiting times.
+    /// The random number generator for jitter and new member ids.
     rng: Mutex<Rng>,
     lease_ids: LeaseIds,
     logins: Logins,
@@ -125,7 +125,7 @@ pub(crate) struct Service {
     /// See [`take_was_full`](Self::take_was_full).
     was_full: AtomicBool,
     permits: Permits,
-    /// All other nodes together count as one client.
+    /// The single client to which all requests from other nodes are charged.
     peers: Arc<Client>,
     /// Limits the number of backups that the node sends at the same time.
     pub(crate) downloads: Arc<Semaphore>,
@@ -138,7 +138,7 @@ pub(crate) struct Parts {
     pub(crate) profile: Profile,
     pub(crate) advertised: Advertised,
     pub(crate) forwarder: Forwarder,
-    /// The seed of random waiting times.
+    /// The seed for jitter and generated ids.
     pub(crate) seed: u64,
     /// Connects to the client ports of nodes that run an old release.
     pub(crate) connector: Arc<dyn Connector>,
@@ -158,12 +158,12 @@ pub(crate) struct Parts {
     pub(crate) request_limits: RequestLimits,
     /// See [`NodeStatus::shared_settings`](kv_client::protocol::NodeStatus::shared_settings).
     pub(crate) shared_settings: BTreeMap<String, String>,
-    /// The time without a message from a member after which the member counts as unreachable.
+    /// How long a member may be silent before it is considered unreachable.
     pub(crate) election_timeout: Duration,
     pub(crate) stopping: Receiver<bool>,
-    /// The certificates of the node.
+    /// The node's TLS configurations.
     pub(crate) tls: Vec<Arc<Tls>>,
-    /// The state of the continuous backup, if the node has a target.
+    /// The continuous backup's status, if a backup target is configured.
     pub(crate) backup: Option<continuous::Health>,
 }
 
@@ -237,13 +237,13 @@ impl Service {
         &self.parts.shared.workers
     }
 
-    /// Waits until it is the turn of `client` for expensive work.
+    /// Waits for a permit to run expensive work on behalf of `client`.
     pub(crate) async fn permit(&self, client: &Client, work: Work) -> Permit {
         self.permits.acquire(&client.permits, work, 1).await
     }
 
-    /// Waits for the permit of a read. The wait ends at the deadline, because an expired
-    /// read would delay the later ones of its connection.
+    /// Waits for a read permit. Gives up at the deadline, so that an expired read does not delay later reads on its
+    /// connection.
     async fn permit_for_read(&self, reply: &Reply, work: Work, deadline: Instant) -> Result<Permit, Refusal> {
         let permit = timeout_at(deadline, self.permit(reply.client(), work)).await;
         permit.ok().filter(|_| reply.is_awaited()).ok_or(Refusal::NotApplied(Reason::DeadlinePassed))
@@ -261,7 +261,7 @@ impl Service {
         self.observed.borrow().leader.is_some()
     }
 
-    /// Waits for the end of a short election, such as that of an orderly restart. Returns whether there is a leader.
+    /// Waits out a brief election, such as after a clean restart. Returns whether there is a leader.
     pub(crate) async fn wait_for_leader(&self, deadline: Instant) -> bool {
         let mut observed = self.observe();
         tokio::select! {
@@ -392,7 +392,7 @@ impl Service {
                 | Body::Lease { .. }
                 | Body::Leases { .. }
         );
-        // The node itself reads only to catch up, and to learn its revision.
+        // Internal reads are exempt, because they only catch up or fetch the revision.
         if uses_keys && request.context.caller.user != UserId::CLUSTER {
             self.refuse_if_diverged()?;
             if self.parts.memory.is_too_small() {
@@ -417,8 +417,8 @@ impl Service {
         self.observed.borrow().configuration.as_ref().map(|configuration| configuration.cluster_version())
     }
 
-    /// Whether this node waits for the replacement of a lost snapshot. The node then knows neither the keys
-    /// nor the current users and members, so clients must use another node.
+    /// Whether this node lost its snapshot and is waiting for a new one. Until then it has no keys, users or membership,
+    /// so clients must use another node.
     fn state_is_lost(&self) -> bool {
         self.observed.borrow().state_is_lost
     }

@@ -30,7 +30,7 @@ use crate::node::bootstrap::GREETING_TIMEOUT;
 use crate::node::calls::{CallError, Handler, Message, Origin, Responder, Verdict, call_once};
 use crate::tasks::workers::spawn;
 
-// The claiming node must still wait when the response arrives.
+// A claim must finish before the joining node's handshake times out.
 const _: () = assert!(CLAIM_TIMEOUT.as_nanos() < GREETING_TIMEOUT.as_nanos());
 
 /// The head of a request. The order of the variants is part of the protocol. The head of each response is a
@@ -39,26 +39,27 @@ const _: () = assert!(CLAIM_TIMEOUT.as_nanos() < GREETING_TIMEOUT.as_nanos());
 pub(super) enum PeerRequest {
     /// Any node may request the status.
     Status,
-    /// The request of a client. The tail is its command.
+    /// A forwarded client request. The tail is its command.
     Forward { deadline_ms: u32, user: UserId, wants_whole_results: bool, body: Body },
     /// Renews leases. The tail of the response is a list of [`Renewed`](super::Renewed).
     Renew { deadline_ms: u32, user: UserId, leases: Vec<u64> },
-    /// A node without a cluster asks for its reserved id. It encodes this variant with `CLAIM_TAG`.
+    /// A joining node claims the member id reserved for it. The sender encodes this variant by its tag, `CLAIM_TAG`.
     Claim(Applicant),
     /// Changes a member. The tail of the response is an [`Edited`](crate::membership::roster::Edited).
     Edit { deadline_ms: u32, user: UserId, edit: Edit },
-    /// Measures the round-trip time. Every release responds with a refusal.
+    /// Measures the round-trip time. Every release replies with a refusal, which is enough for timing.
     Ping,
     /// Requests the counts for `kvctl top`, which are the tail of the response. Release 0.1.2 refuses it as
     /// undecodable.
     Counts,
-    /// The tail of the response tells whether the node is stalled. Release 0.1.3 refuses this and the later variants.
+    /// Asks whether the node is stalled; the response tail is a `bool`. Release 0.1.3 rejects this and all later
+    /// variants.
     Progress,
-    /// Makes the node compare its data with that of the other members now.
+    /// Triggers an immediate divergence check.
     Compare,
-    /// An operator confirmed this member's recorded address, which does not change the configuration.
+    /// Announces that an operator confirmed this member's recorded address. The configuration does not change.
     AdmitRecorded(NodeId),
-    /// The tail of the response is a [`Report`](crate::memory::Report).
+    /// Requests the node's memory [`Report`](crate::memory::Report), returned in the response tail.
     Memory,
 }
 
@@ -83,12 +84,12 @@ pub(crate) async fn ask_status(stream: PeerStream) -> Option<StatusMessage> {
     decode_status(call_once(stream, &PeerRequest::Status.encode(Bytes::new()), PEER_STATUS_TIMEOUT).await?)
 }
 
-/// Sends the response to one request of another node.
+/// The [`ReplySink`] for a single peer request.
 struct Peer {
     client: Arc<super::Client>,
     responder: Responder,
     deadline: Instant,
-    /// Whether a successful response names the entry of the request.
+    /// Whether a successful response carries the term and index of the request's log entry.
     has_entry: bool,
 }
 
@@ -119,11 +120,11 @@ impl ReplySink for Peer {
         self.responder.send(verdict, Message { head: head.into(), tail });
     }
 
-    /// Does nothing, because the calling node answers its client at the deadline.
+    /// Does nothing, because the forwarding node handles its client's timeout.
     fn set_timeout_refusal(&self, _: CallId, _: Refusal) {}
 }
 
-/// Whether the request had no effect, and can succeed a little later or at the next leader.
+/// Whether the request had no effect and may succeed if retried, possibly on a new leader.
 pub(super) const fn is_temporary(refusal: &Refusal) -> bool {
     matches!(
         refusal,
@@ -207,7 +208,7 @@ impl Handler for Service {
     }
 }
 
-/// Whether the leader appends an entry for this request, and answers with its index.
+/// Whether the leader appends a log entry for this request and returns its index.
 pub(super) const fn has_entry(body: &Body) -> bool {
     matches!(body, Body::Write { .. } | Body::ChangeAccess(_))
 }
@@ -229,7 +230,7 @@ impl Service {
                             sleep(PEER_PING_INTERVAL),
                         )
                     };
-                    // The first call may have to open the stream.
+                    // Do not time the first ping, which may have to open the stream.
                     ping().await?;
                     let began = Instant::now();
                     ping().await.map(|_| statistics.round_trips.record(began.elapsed()))
@@ -262,7 +263,7 @@ impl Service {
         calling.join_all().await.into_iter().flatten().map(|answer| answer.message).collect()
     }
 
-    /// Returns the status of each other member that answers in time.
+    /// Returns the status of every other member that responds in time.
     pub(super) async fn ask_members(&self) -> Vec<StatusMessage> {
         self.call_members(&PeerRequest::Status).await.into_iter().filter_map(decode_status).collect()
     }

@@ -1,4 +1,4 @@
-//! Collects the problems of the node, and gives each its severity and its runbook.
+//! Collects the node's problems, and assigns each a severity and a runbook link.
 
 use kv_client::protocol::{NodeProblem, Severity};
 
@@ -25,8 +25,8 @@ fn publish(Problem { kind, message }: Problem) -> NodeProblem {
     NodeProblem::new(kind.code(), severity, &message, &format!("troubleshooting.md#{anchor}"))
 }
 
-/// Returns the severity, and the anchor in docs/troubleshooting.md. etcd operators may replace a member that reports
-/// an error, so a problem that a replacement cannot cure is a warning.
+/// Returns the severity and the anchor in docs/troubleshooting.md. etcd operators may replace a member that reports an
+/// error, so problems that replacing the member would not fix are only warnings.
 const fn classify(kind: ProblemKind) -> (Severity, &'static str) {
     use Severity::{Error, Warning};
     match kind {

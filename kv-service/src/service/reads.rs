@@ -1,9 +1,8 @@
 //! Reads the store.
 //!
-//! A read of a few keys runs on the consensus thread, because that costs less than a copy of the store. Each other
-//! read waits for a [`Permit`], and then runs with a copy on a worker. If it turns out to be long, it waits for a second
-//! permit, and runs on its own thread. The service copies the store only after each wait, so waiting reads do not
-//! keep old versions of the store in memory.
+//! A read of a few keys runs on the consensus thread, which is cheaper than copying the store. Any other read waits for a
+//! [`Permit`] and runs on a worker, against a copy. If it turns out to be long, it waits for a second permit and moves to
+//! its own thread. The copy is taken after each wait, so queued reads do not pin old versions of the store in memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +35,7 @@ pub(super) struct Read {
     min_revision: u64,
     /// Whether a serializable read waits until the node has applied the requested revision.
     waits: bool,
-    /// Whether the ranges of a transaction have no pages.
+    /// Whether a transaction's ranges are returned unpaginated.
     is_whole: bool,
     deadline: Instant,
     /// The memory reserved for the request, which is released after the read.
@@ -87,7 +86,7 @@ impl Read {
         Self { consistency, min_revision, ..self }
     }
 
-    /// Applies the options that the caller has for a transaction.
+    /// Applies the caller's transaction options.
     pub(super) fn for_caller(self, caller: Caller) -> Self {
         let consistency = if caller.is_serializable { Consistency::Serializable } else { self.consistency };
         Self { consistency, is_whole: caller.wants_whole_results, ..self }
@@ -119,7 +118,7 @@ impl Service {
         self.parts.node.submit_read(consistency, move |state| service.dispatch_read(read, state))
     }
 
-    /// Executes a read of a few keys on the node's task, and passes each other read to another thread.
+    /// Executes a small read inline on the node's task, and hands any other read to another thread.
     fn dispatch_read(self: &Arc<Self>, mut read: Read, state: Result<(&Store, EntryId), ReadError>) {
         let Some((store, applied)) = self.readable(&read.reply, state) else { return };
         read.reply.enter(Stage::Execute);
@@ -180,7 +179,7 @@ impl Service {
         }
     }
 
-    /// Reads a copy of the store, off the consensus thread. Returns `None` if the read needs more than `work`.
+    /// Reads a copy of the store, off the consensus thread. Returns `None` if the read is too large for a `work` permit.
     fn look_up_copy(
         &self,
         read: &Read,
@@ -198,7 +197,7 @@ impl Service {
         Ok(read.subject.look_up(store, Some(work)))
     }
 
-    /// Runs a transaction for as long as its client waits.
+    /// Runs a long read-only transaction, aborting if the client stops waiting.
     fn long_transaction(
         &self,
         read: &Read,
@@ -214,7 +213,7 @@ impl Service {
             return run(None);
         }
         let budget = &self.parts.budget;
-        // The results exist twice while they are copied or converted, and a connection gets half of the budget.
+        // Cap results at a quarter of the budget: a connection may use half, and converting them needs two copies.
         let (mut limit, most) = (
             INITIAL_WHOLE_RESULT_BYTES,
             MAX_WHOLE_RESULT_BYTES.min(budget.total() / 4).min(budget.available() / 2),
@@ -263,7 +262,7 @@ impl Service {
         });
     }
 
-    /// Returns a copy of the store, in constant time. The copy does not change.
+    /// Returns a point-in-time copy of the store, in constant time.
     pub(crate) async fn copy(&self) -> Result<Store, Refusal> {
         let copied = self.parts.node.read(node::Consistency::Serializable, Store::clone).await;
         copied.map_err(|error| self.read_refusal(error))
@@ -290,10 +289,8 @@ impl Service {
         None
     }
 
-    /// Returns the reason why clients must not read the store, or `None` if they can read it.
-    /// Clients must not read the store of a node that has never applied an entry, or that was
-    /// removed from the cluster. Such a node would answer that a key does not exist, although the
-    /// key may exist in the cluster.
+    /// Returns why clients must not read the store, or `None` if they may. A node that has never applied an entry, or was
+    /// removed from the cluster, could wrongly report that a key does not exist.
     pub(super) fn nothing_to_read(&self, applied: LogIndex) -> Option<Reason> {
         let observation = self.observed.borrow();
         let own = |members: &Arc<Configuration>| members.member(self.parts.local.node_id).is_some();
@@ -312,7 +309,7 @@ impl Subject {
         matches!(self, Self::Transaction(command) if command.len() > MAX_INLINE_COMMAND_BYTES)
     }
 
-    /// The kind of work of a read that is too long for [`Work::Read`].
+    /// Chooses the queue for a read that is too large for [`Work::Read`].
     fn long_work(&self, store: &Store) -> Work {
         if let Self::Transaction(command) = self
             && let Ok(Command::Transaction(transaction)) = Command::parse_wide(command)
@@ -346,7 +343,8 @@ impl Subject {
         }
     }
 
-    /// Reads the store. Returns `None` if the read needs more than `work`, which is `None` on the consensus thread.
+    /// Reads the store, or returns `None` if the read is too large for a `work` permit. `work` is `None` on the consensus
+    /// thread, where only tiny reads run.
     fn look_up(&self, store: &Store, work: Option<Work>) -> Option<(Answer, Bytes)> {
         match self {
             Self::Query(Query::Get { key, revision }) => Some(match store.get_at(key, *revision) {

@@ -41,7 +41,7 @@ enum Removal {
     Reported { by: String },
 }
 
-/// The response of another node to the question whether this node is a member.
+/// Another node's view of whether this node is a member.
 enum Verdict {
     Member,
     Removal(Removal),
@@ -100,18 +100,18 @@ struct Detector {
     node: NodeHandle<Store>,
     service: Arc<Service>,
     election_timeout: Duration,
-    /// The last time at which a leader contacted this node, or the start of this task.
+    /// When a leader last contacted this node. Initially, when this task started.
     contacted_at: Instant,
     /// The time of the last request to the other members.
     asked_at: Option<Instant>,
 }
 
 impl Detector {
-    /// Whether this node leads, or a leader has contacted it recently. Also true if the check is impossible.
+    /// Whether this node is the leader or has heard from one recently. Defaults to true if that cannot be checked.
     async fn has_leader_contact(&mut self, observation: &Observation) -> bool {
         // A node that has stopped needs no check.
         let Some(status) = self.node.status().await else { return true };
-        // The check is impossible after the loss of a snapshot, which contained the list of members.
+        // Skip the check if the snapshot is lost, because the member list was lost with it.
         if status.raft.has_lost_snapshot() {
             return true;
         }
@@ -134,7 +134,7 @@ impl Detector {
             // A leader is in contact, but the configuration does not list this node. Either the node is still
             // removed, or the entry that adds it again has not arrived. So the result stays the same.
             (true, None, Some(_)) => previous,
-            // Scripts empty the directory of a removed member, so another node must confirm the removal.
+            // With etcd flags, ask a peer to confirm the removal, because scripts wipe a removed member's data directory.
             (false, None, _) => match configuration.filter(|_| self.service.parts.profile.is_like_etcd) {
                 Some(configuration) => match self.inquire(configuration, observation).await {
                     Some(Verdict::Removal(removal)) => Some(removal),
@@ -198,7 +198,6 @@ impl Detector {
     }
 }
 
-/// Logs the members of the cluster.
 fn log_members(configuration: Option<&Configuration>) {
     if let Some(configuration) = configuration {
         tracing::info!(members = %Members(configuration), "current configuration");

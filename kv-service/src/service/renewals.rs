@@ -1,10 +1,10 @@
 //! Renews leases. All leases of a batch share one request to the leader and one round of heartbeats.
 //!
-//! Invariant (confirmed renewal): the leader answers a renewal only after a quorum has confirmed its leadership
-//! since the renewal arrived. So the next leader begins after each answered renewal.
+//! Invariant (confirmed renewal): the leader acknowledges a renewal only once a quorum has confirmed its leadership after
+//! the request arrived. Any later leader therefore takes over after every acknowledged renewal.
 //!
-//! The first attempt does not wait until the leader has applied all committed entries, so renewals continue during
-//! a long command. If one of these entries concerns a lease, the next attempt waits for them.
+//! The first attempt does not wait for committed entries to be applied, so a slow command does not block renewals. If an
+//! unapplied entry affects a lease, that lease is retried after the entry is applied.
 
 use std::sync::Arc;
 
@@ -47,10 +47,10 @@ pub(crate) struct Renewals {
 }
 
 impl Service {
-    /// Renews at most `MAX_RENEWALS_PER_BATCH` leases, on any node. Continues after a leader change.
+    /// Renews up to `MAX_RENEWALS_PER_BATCH` leases. Works on any node, and retries across leader changes.
     ///
     /// # Errors
-    /// No leader has answered before `deadline`.
+    /// No leader responded before `deadline`.
     pub(crate) async fn renew(
         self: &Arc<Self>,
         leases: &[u64],
@@ -95,7 +95,7 @@ impl Service {
         }
     }
 
-    /// Answers the renewal of one lease, on the leader.
+    /// Serves a single lease renewal on the leader.
     pub(super) fn renew_lease(self: &Arc<Self>, lease: u64, user: UserId, deadline: Instant, reply: Reply) {
         let service = Arc::clone(self);
         spawn(async move {
@@ -109,7 +109,7 @@ impl Service {
         });
     }
 
-    /// Answers the renewal of a batch, on the leader.
+    /// Serves a batch of renewals on the leader.
     pub(super) async fn answer_renewals(&self, leases: &[u64], user: UserId, deadline: Instant) -> Answered {
         self.encode_renewals(self.renew_here(leases, user, deadline).await)
     }
@@ -139,7 +139,7 @@ impl Service {
         }
         let renewed = results.iter().filter(|result| matches!(result, Renewed::Done { .. }));
         self.parts.shared.activity.renewed_leases.add(renewed.count() as u64);
-        // The whole batch waited for its slowest lease, and the client could not renew the others meanwhile.
+        // Extend the leases again: the batch waited for its slowest lease, and the client could not renew meanwhile.
         if attempts > 1
             && let Ok(term) = self.own_term()
         {
@@ -151,8 +151,7 @@ impl Service {
         Ok(results)
     }
 
-    /// Makes one attempt for `leases`, which are pairs of a position in `results` and an id. Returns the leases that
-    /// need another attempt.
+    /// Tries once to renew `leases`, given as (index into `results`, lease id) pairs. Returns those that must be retried.
     async fn try_renewals(
         &self,
         leases: Vec<(usize, u64)>,
@@ -198,7 +197,7 @@ impl Service {
         Ok(left)
     }
 
-    /// An old leader renews one lease for each request, so the requests run concurrently.
+    /// Sends one request per lease, concurrently, because the leader's release does not support batches.
     async fn renew_at_old_leader(
         self: &Arc<Self>,
         leases: &[u64],

@@ -46,31 +46,31 @@ impl Answered {
     }
 }
 
-/// Identifies a request of an [`ReplySink`]. No two requests of the same outlet have the same id.
+/// Identifies a request. Unique within its [`ReplySink`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CallId(pub(crate) u64);
 
 /// Sends responses to a client. Each protocol has its own implementation.
 pub(crate) trait ReplySink: Send + Sync + 'static {
-    /// The connection of the requests.
+    /// The connection that the requests arrived on.
     fn client(&self) -> &Client;
 
-    /// Whether the client still waits for the response.
+    /// Whether the client is still waiting for the response.
     fn is_awaited(&self, call: CallId) -> bool;
 
-    /// Answers a request. Does nothing if the request is already answered, or if its deadline has passed.
+    /// Sends a response. Does nothing if one was already sent or the deadline has passed.
     fn answer(&self, call: CallId, answered: Answered);
 
     /// Sets the refusal that the client receives if the request times out.
     fn set_timeout_refusal(&self, call: CallId, refusal: Refusal);
 }
 
-/// Answers one request. The client gets only the first response.
+/// A handle for responding to one request. Only the first response is delivered.
 pub(crate) struct Reply {
     sink: Arc<dyn ReplySink>,
     call: CallId,
     measured: Option<(Arc<Requests>, Kind, Instant)>,
-    /// Whether the request has no effect, so that the client can repeat it.
+    /// Whether the request is read-only, and therefore safe to retry.
     is_read: bool,
     admitted: Option<Arc<Admitted>>,
     _growth: Growth,
@@ -95,7 +95,7 @@ impl Reply {
         }
     }
 
-    /// Logs the request if it is slow.
+    /// Attaches a trace for the slow request log.
     pub(crate) fn traced(self, trace: Option<Trace>) -> Self {
         Self { trace, ..self }
     }
@@ -106,7 +106,7 @@ impl Reply {
         }
     }
 
-    /// Marks a request that waits because its client has asked for that. Such a request is not slow.
+    /// Keeps a request out of the slow request log, because the client asked for it to wait.
     pub(super) fn exclude_from_slow_log(&self) {
         self.trace.iter().for_each(Trace::discard);
     }
@@ -131,8 +131,8 @@ impl Reply {
         self.admitted.as_ref()?.result_bytes
     }
 
-    /// Counts the memory of `request` and of the task that serves it, until the reply is dropped. The task can outlive
-    /// the call of the client.
+    /// Charges the memory for `request` and its task until the reply is dropped, since the task can outlive the client's
+    /// call.
     pub(super) fn in_task(mut self, request: Share) -> Self {
         self.enter(Stage::Execute);
         let memory = self.client().memory.charge(Use::Running, request.bytes() + TASK_COST_BYTES);
@@ -149,13 +149,13 @@ impl Reply {
         self.sink.is_awaited(self.call)
     }
 
-    /// Whether the client has memory for a response with `bytes` bytes of data. The share of a request covers short
-    /// data.
+    /// Whether `bytes` of response data fit in the client's budget. Small responses are covered by the request's own
+    /// reservation.
     pub(super) fn has_memory(&self, bytes: usize) -> bool {
         bytes <= KEPT_RESULT_BYTES || self.client().memory.admits(Use::Unread, bytes)
     }
 
-    /// Removes long data for which the client has no memory.
+    /// Drops response data that does not fit in the client's memory budget.
     fn fit(&self, answered: &mut Answered) {
         let (client, bytes) = (self.client(), answered.data.len());
         if self.is_read && self.is_awaited() && !self.has_memory(bytes) {
@@ -165,8 +165,8 @@ impl Reply {
             return;
         };
         client.note_results(bytes);
-        // `Busy` would tell the client that its write was not applied. So a client that does not read gets the
-        // outcome without the results.
+        // If the client is not reading its responses, send a write's outcome without the results. Returning `Busy` would
+        // wrongly imply that the write was not applied.
         if bytes > reserved.bytes()
             && client.memory.is_overdrawn()
             && client.memory.held(&[Use::Unread]) > MAX_RESULT_BYTES

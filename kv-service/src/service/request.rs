@@ -23,7 +23,7 @@ pub(crate) struct Request {
     pub(super) costs: Costs,
     /// The lowest cluster version that supports the request.
     pub(super) needed_version: u32,
-    /// The TTL, if the request grants a lease and leaves its id to the cluster.
+    /// The TTL, if the request grants a lease without specifying an id.
     pub(super) unnamed_lease_ms: Option<u64>,
     pub(super) touched: Option<RequestKeys>,
     pub(super) context: RequestContext,
@@ -50,9 +50,9 @@ pub(crate) struct Caller {
     /// Whether a serializable read fails if the node has not applied the requested revision.
     /// Otherwise, the read waits for the revision.
     pub(crate) needs_revision_now: bool,
-    /// Whether the client needs each range of a transaction in one piece, and accepts long results.
+    /// Whether the client needs a transaction's ranges unpaginated, and accepts large results.
     pub(crate) wants_whole_results: bool,
-    /// Whether a transaction that changes nothing may read the state of this node, which can be outdated.
+    /// Whether a read-only transaction may read this node's possibly stale state.
     pub(crate) is_serializable: bool,
 }
 
@@ -69,11 +69,11 @@ pub(super) enum Effect {
     Copies,
 }
 
-/// Why a transaction can cost more than its length shows.
+/// The properties that can make a command more expensive than its size suggests.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Costs {
     pub(super) returns_values: bool,
-    /// Whether a comparison or a read has a range of keys.
+    /// Whether a comparison or a read covers a key range.
     pub(super) reads_ranges: bool,
     /// Whether the command can delete many keys.
     pub(super) deletes_many: bool,
@@ -102,7 +102,7 @@ impl Costs {
 }
 
 impl Request {
-    /// Checks the command, the session tag or the query of a request from a node.
+    /// Validates a request forwarded by another node.
     ///
     /// # Errors
     /// The reason why the request is invalid.
@@ -110,7 +110,7 @@ impl Request {
         Self::within(&Limits::WIDE, &Limits::WIDE, body, command, context)
     }
 
-    /// Like [`new`](Self::new), for a client with these limits for its reads and for its wide transactions.
+    /// Like [`new`](Self::new), with explicit limits for reads and for wide transactions.
     pub(crate) fn within(
         reads: &Limits,
         wide: &Limits,
@@ -131,12 +131,12 @@ impl Request {
             self.effect == Effect::Copies && !self.costs.returns_values && Command::is_wide(&self.command);
     }
 
-    /// Whether the request can have an effect. All other requests can be repeated.
+    /// Whether the request can change state. If not, it is safe to retry.
     pub(crate) fn is_change(&self) -> bool {
         self.body.is_write() && self.effect != Effect::None
     }
 
-    /// Estimates by how much the request makes the store larger, if it can do so.
+    /// Estimates how many bytes the request adds to the store. Returns `None` if it cannot grow the store.
     pub(crate) fn growth(&self) -> Option<u64> {
         let own = self.command.len() as u64 + self.costs.operations.max(1) * CHANGE_COST_BYTES;
         match self.effect {
@@ -164,7 +164,7 @@ impl Request {
     }
 }
 
-/// The time at which a wait must end, so that its response reaches the client before `deadline`.
+/// Returns a slightly earlier deadline, which leaves time for the response to reach the client.
 pub(super) fn margin_before(deadline: Instant) -> Instant {
     deadline - MAX_FORWARD_MARGIN_TIME.min(deadline.saturating_duration_since(Instant::now()) / 10)
 }

@@ -34,7 +34,7 @@ use crate::tasks::retention::{live_bytes, used_bytes};
 pub(crate) struct StatusMessage {
     #[serde(flatten)]
     pub(crate) report: NodeReport,
-    /// `None` from release 0.1.3 and older ones.
+    /// `None` if the sender runs release 0.1.3 or older.
     pub(crate) fitness: Option<Fitness>,
 }
 
@@ -109,7 +109,7 @@ impl Service {
         Some(if is_open_metrics { page.open_metrics() } else { page.prometheus_text() })
     }
 
-    /// The size of the store as the quota counts it, or 0 while the store is not available.
+    /// The store size as counted against the quota, or 0 while the store is unavailable.
     pub(crate) async fn used_bytes(&self) -> u64 {
         match timeout(STORE_STATUS_TIMEOUT, self.parts.node.read(Consistency::Serializable, Store::stats))
             .await
@@ -119,8 +119,8 @@ impl Service {
         }
     }
 
-    /// Returns the status of each member that answers in time, in the order of the members.
-    /// Returns `None` if the node has stopped.
+    /// Returns each member's status in member order, with `None` for members that do not respond in time. Returns `None`
+    /// if this node has stopped.
     async fn reports(self: &Arc<Self>) -> Option<Vec<Option<NodeReport>>> {
         let report = self.status_message().await?.report;
         let own = &report.status;
@@ -192,7 +192,7 @@ impl Service {
     }
 
     fn fitness(&self, raft: &raft_core::Status) -> Fitness {
-        // A vote needs the disk.
+        // Votes must be persisted, so a node with a hung disk cannot vote.
         let can_vote = raft.may_vote && !raft.disk_hangs;
         let is_whole = raft.first_hole.is_none() && !raft.has_lost_snapshot();
         let has_diverged = self.health().now().has_diverged;
@@ -223,7 +223,7 @@ impl Service {
         all.map(|(name, histogram)| (name.to_owned(), Durations { counts: counts(histogram) })).into()
     }
 
-    /// Returns the status without the data of the store.
+    /// Builds the node and Raft fields of the status, leaving the store fields at their defaults.
     fn node_status(&self, status: &node::NodeStatus, observation: &Observation) -> NodeStatus {
         let raft = &status.raft;
         let configuration = observation.configuration.as_ref();

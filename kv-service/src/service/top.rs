@@ -5,8 +5,8 @@
 //!                         counts of the other members ┼─► report
 //!                           store ─► stored prefixes ─┘
 //! ```
-//! Invariant (counted once): only the node that a client is connected to counts its requests. The leader does not
-//! count a forwarded request, so the sum of all nodes has each request once, under its real client.
+//! Invariant (counted once): a request is counted only by the node that the client is connected to. The leader skips
+//! forwarded requests, so the cluster total includes each request once, attributed to its real client.
 
 mod counts;
 mod keys;
@@ -42,7 +42,7 @@ use crate::limits::top::{PEER_COUNTS_TIMEOUT, SCAN_TIMEOUT};
 use crate::node::calls::CallError;
 
 impl Service {
-    /// Counts the keys of a client's request, unless the client must send the request to the leader instead.
+    /// Records the keys that a request accesses, unless the client will be redirected to the leader.
     pub(crate) fn count_keys(&self, client: &Client, request: &Request) {
         let is_redirected = !request.context.caller.forwards && request.is_change() && self.follows();
         if let Some(meter) = client.meter.as_ref().filter(|_| !is_redirected) {
@@ -50,8 +50,8 @@ impl Service {
         }
     }
 
-    /// Returns the report for the whole cluster, with `rows` rows for each measure. The caller runs on a worker, and
-    /// has checked that its user may read all keys.
+    /// Returns the cluster-wide report, with `rows` rows per ranking. The caller must run on a worker, and must have
+    /// checked that the user may read all keys.
     pub(crate) async fn top(self: &Arc<Self>, client: &Arc<Client>, rows: usize) -> Value {
         let local = self.local();
         let mut asking = JoinSet::new();
@@ -72,9 +72,9 @@ impl Service {
         report::create(&nodes, stored.as_deref(), &self.access(), rows)
     }
 
-    /// Answers the request of another member for the counts of this node.
+    /// Returns this node's load counters to another member.
     pub(super) fn answer_counts(&self) -> Answered {
-        // The work is bounded, so the most loaded member does not wait behind the reads of its clients.
+        // Take no permit: the work is bounded, and on a busy member it would queue behind client reads.
         self.answered(Ok(Answer::Status), encode_head(&self.load.counts()).into())
     }
 

@@ -19,31 +19,30 @@ use crate::server::placement::leave_consensus_thread;
 use crate::service::{Answered, Caller, Condition, Request, RequestContext, Share, Trace, Use};
 use crate::store::{AlarmKind, ExtraCommand};
 
-/// A call of an etcd client, with its timeout and the memory reserved for its request.
+/// An etcd API call, with its timeout and the memory reserved for its request.
 pub(crate) struct Call {
     pub(crate) api: Arc<Api>,
-    /// The deadline for the service.
+    /// The deadline for the requests that this call submits to the service.
     pub(crate) deadline: Instant,
-    /// The end of the client's `grpc-timeout`. It also ends a call that can otherwise stay open indefinitely.
+    /// When the client's `grpc-timeout` expires. This also ends calls that could otherwise stay open indefinitely.
     pub(crate) expires: Option<Instant>,
-    /// The reserved memory of the client's request.
+    /// The memory reserved for the client's request.
     pub(crate) share: Share,
     /// Whether the call must fail if the node has no leader.
     pub(crate) needs_leader: bool,
 }
 
-/// A response of the service, with the header for the response to the client.
+/// A service response, with the etcd response header to send to the client.
 pub(crate) struct Served<T = Answer> {
     pub(crate) answer: T,
     pub(crate) data: Bytes,
-    /// The header of the response to the client.
     pub(crate) header: ResponseHeader,
 }
 
 /// The options of a transaction.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct TxnOptions {
-    /// Whether the transaction needs the rules of a wide transaction, even if it is within the plain limits.
+    /// Whether to encode the transaction with [`Transaction::encode_wide`] even if it is within the default limits.
     pub(crate) is_wide: bool,
     /// See [`Caller::is_serializable`].
     pub(crate) is_serializable: bool,
@@ -119,15 +118,15 @@ impl Call {
         self.ask_as(UserId::CLUSTER, body).await.map(drop)
     }
 
-    /// Returns a header with the current revision, for a response that contains no other data of
-    /// the store. The user needs no permission for this header.
+    /// Returns a header with the current revision, for responses that read nothing else from the store. Requires no
+    /// permission.
     pub(crate) async fn header(&mut self) -> Result<ResponseHeader, Status> {
         let query = Query::Get { key: b"?".to_vec(), revision: 0 };
         let body = Body::Read { consistency: Consistency::Serializable, min_revision: 0, query };
         Ok(self.ask_as(UserId::CLUSTER, body).await?.header)
     }
 
-    /// Applies a command to the store. Returns the outcome of the command.
+    /// Applies a command to the store and returns its outcome.
     pub(crate) async fn apply(&mut self, command: &Command<'_>) -> Result<Served<Outcome>, Status> {
         self.refuse_if_corrupt()?;
         let mut bytes = Vec::new();
@@ -135,7 +134,7 @@ impl Call {
         self.apply_encoded(bytes.into(), Caller::default()).await
     }
 
-    /// Like [`apply`](Self::apply). No alarm prevents such a command.
+    /// Like [`apply`](Self::apply), for an [`ExtraCommand`]. Alarms never block these commands.
     pub(crate) async fn apply_extra(&mut self, command: &ExtraCommand) -> Result<Served<Outcome>, Status> {
         let mut bytes = Vec::new();
         command.encode(&mut bytes);
@@ -189,7 +188,7 @@ impl Call {
         let Served { answer, data, header } = loop {
             let options = Caller { wants_whole_results, is_serializable, ..Caller::default() };
             let served = self.apply_encoded(bytes.clone(), options).await?;
-            // A write whose results are too long has changed nothing, so it can run again with the higher limit.
+            // A write rejected for oversized results changed nothing, so it is safe to retry with the higher limit.
             if wants_whole_results || !matches!(served.answer, Outcome::CopiesTooMuch { .. }) {
                 break served;
             }
@@ -239,12 +238,12 @@ impl Served<TransactionResult> {
 pub(crate) struct Needs {
     /// The client has asked for a node with a leader.
     pub(crate) leader: bool,
-    /// The call reports changes. If it needs a leader, it also ends on a node that cannot apply entries.
+    /// The call streams changes. If `leader` is also set, the call ends when the node cannot apply entries.
     pub(crate) changes: bool,
 }
 
 impl Api {
-    /// Repeats a request until it gets a response for the client.
+    /// Retries a request with backoff until the response is final or the deadline passes.
     async fn repeat<F: Future<Output = Answered>>(
         &self,
         mut answered: Answered,
@@ -274,7 +273,8 @@ impl Api {
         Ok(answered)
     }
 
-    /// Runs `call` until it ends, or until the node cannot serve it. The error makes the client use another node.
+    /// Runs `call` until it completes or the node can no longer serve it, in which case the error makes the client fail
+    /// over.
     pub(crate) async fn while_serving<T>(
         &self,
         needs: Needs,
@@ -300,9 +300,8 @@ impl Api {
         }
     }
 
-    /// Creates a response header with this revision and this term.
     pub(crate) fn header(&self, revision: u64, term: u64) -> ResponseHeader {
-        // Cluster ids of etcd have only 64 bits, so the client receives the lower half of our 128-bit id.
+        // etcd cluster ids are 64 bits, so send the lower half of our 128-bit id.
         let cluster_id = self.service.cluster_id().map_or(0, |cluster_id| cluster_id.0 as u64);
         let member_id = self.service.local().node_id.get();
         ResponseHeader { cluster_id, member_id, revision: revision.cast_signed(), raft_term: term }
@@ -314,7 +313,7 @@ pub(crate) async fn until<T>(
     expires: Option<Instant>,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    // The timer comes first, so that a call whose task runs late cannot succeed after its deadline.
+    // Poll the timer first, so that a task that is scheduled late cannot succeed after its deadline.
     tokio::select! {
         biased;
         Some(()) = async { sleep_until(expires?).await; Some(()) } => {
@@ -324,7 +323,7 @@ pub(crate) async fn until<T>(
     }
 }
 
-/// Whether the transaction reads a range that the store could divide into pages.
+/// Whether the transaction reads a range that the store might paginate.
 fn has_long_range(transaction: &Transaction<'_>) -> bool {
     transaction
         .any(&|operation| matches!(operation, Operation::Read(Query::Range(range)) if range.limit != 1))

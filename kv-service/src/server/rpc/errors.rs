@@ -32,7 +32,8 @@ pub(crate) fn too_many_requests() -> Status {
     Status::new(Code::ResourceExhausted, "etcdserver: too many requests")
 }
 
-/// The same for a stream or a login. With any other code, the Go client and jetcd end their watches for good.
+/// Like [`too_many_requests`], for streams and logins. Any code but `Unavailable` makes the Go client and jetcd close
+/// their watches permanently.
 pub(crate) fn busy() -> Status {
     Status { code: Code::Unavailable, ..too_many_requests() }
 }
@@ -42,7 +43,7 @@ pub(crate) fn too_many_clients() -> Status {
     Status::new(Code::Unavailable, "the node serves its maximum number of clients: use another node")
 }
 
-/// The error for a new connection when the node needs its memory for the keys.
+/// The error for a new connection when the node needs its remaining memory for stored data.
 pub(crate) fn no_memory_for_clients() -> Status {
     Status::new(
         Code::Unavailable,
@@ -50,7 +51,7 @@ pub(crate) fn no_memory_for_clients() -> Status {
     )
 }
 
-/// The error for a call that ends because the node stops.
+/// The error for a call that is interrupted by shutdown.
 pub(crate) fn stopped() -> Status {
     Status::new(Code::Unavailable, "etcdserver: server stopped")
 }
@@ -60,12 +61,12 @@ pub(crate) fn removed() -> Status {
     refused(&Refusal::NotApplied(Reason::NoMember))
 }
 
-/// The error for a stream whose login has ended. The client then logs in again, and resumes its watches.
+/// The error for a stream whose login is no longer valid. The client logs in again and resumes its watches.
 pub(crate) fn login_ended() -> Status {
     Status::new(Code::Unavailable, "the user must log in again")
 }
 
-/// The error for the keys of a member whose data is wrong. Its code makes a client try another member.
+/// The error for key-value requests to a diverged member. `Unavailable` makes the client try another member.
 pub(crate) fn diverged() -> Status {
     Status::new(Code::Unavailable, DIVERGED)
 }
@@ -77,7 +78,7 @@ pub(crate) fn diverged_backup() -> Status {
 
 const DIVERGED: &str = "this member's data differs from the majority's (alarm CORRUPT): use another member";
 
-/// Whether a call that has failed with `status` can succeed at this node a little later.
+/// Whether a call that failed with `status` may succeed if retried on this node.
 pub(crate) fn is_temporary(status: &Status) -> bool {
     status.code == Code::Unavailable || status.text == too_many_requests().text
 }
@@ -226,7 +227,7 @@ pub(crate) fn outcome(outcome: Outcome) -> Status {
         Outcome::CopiesTooMuch { bytes, most } => Status::new(
             Code::ResourceExhausted,
             format!(
-                "the request would copy, return or need {bytes} bytes or more (expected at most {most}); nothing was changed: split the request into smaller key ranges"
+                "the request would copy, return or need {bytes} bytes or more (the limit is {most}); nothing was changed: split the request into smaller key ranges"
             ),
         ),
         other => Status::new(Code::Internal, format!("unexpected result from the store: {other:?}")),

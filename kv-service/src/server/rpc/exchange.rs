@@ -22,14 +22,14 @@ use super::{Api, errors, json};
 use crate::limits::STREAM_COST_BYTES;
 use crate::service::{Account, Backpressure, Use};
 
-/// A call that the node has not answered yet.
+/// An incoming call that is awaiting its response.
 pub(crate) struct Exchange {
     pub(crate) api: Arc<Api>,
     pub(crate) encoding: Encoding,
     /// Whether the call must fail if the node has no leader. Clients request this with the header
     /// `hasleader`.
     needs_leader: bool,
-    /// The deadline for the service, which is at most a minute.
+    /// See [`Call::deadline`]. The timeout is at most a minute.
     deadline: Instant,
     /// See [`Call::expires`].
     pub(crate) expires: Option<Instant>,
@@ -50,7 +50,7 @@ impl Exchange {
         Self { api, encoding, needs_leader, deadline, expires, body: request.into_body() }
     }
 
-    /// Answers a call that has one request and one response.
+    /// Serves a unary call: one request and one response.
     pub(crate) async fn unary<Q, R, F>(self, handler: impl FnOnce(Call, Q) -> F) -> Response<Outgoing>
     where
         Q: Message + Default + DeserializeOwned,
@@ -73,7 +73,7 @@ impl Exchange {
         }
     }
 
-    /// Reads the request of a call that has exactly one request.
+    /// Reads the call's single request.
     pub(crate) async fn only<Q>(self) -> Result<(Call, Q), Status>
     where
         Q: Message + Default + DeserializeOwned,
@@ -102,8 +102,8 @@ impl Exchange {
         Ok((Call { api, deadline, expires, share, needs_leader }, request))
     }
 
-    /// Answers a call with a stream of responses. The handler runs [in a task](in_task), so it must wait for
-    /// [`ResponseSender::ready`]. See [`Needs`] for `changes`.
+    /// Serves a streaming call. The handler runs [in its own task](in_task), so it must await [`ResponseSender::ready`]
+    /// for backpressure. See [`Needs`] for `changes`.
     pub(crate) fn stream<F>(
         self,
         changes: bool,
@@ -128,8 +128,8 @@ impl Exchange {
         })
     }
 
-    /// Like [`stream`](Self::stream), but delays the headers of a JSON response until the first response, as etcd does.
-    /// Clients such as etcd3gw take the status 200 for proof that the watch exists, or that the lease was renewed.
+    /// Like [`stream`](Self::stream), but holds back a JSON response's headers until the first message, as etcd does.
+    /// Clients such as etcd3gw treat status 200 as confirmation that the watch was created or the lease renewed.
     pub(crate) async fn confirmed_stream<F>(
         self,
         changes: bool,
@@ -141,7 +141,7 @@ impl Exchange {
         let (encoding, deadline) = (self.encoding, self.deadline);
         let mut response = self.stream(changes, handler);
         if let (Encoding::Json, Outgoing::Stream(stream)) = (encoding, response.body_mut()) {
-            // A handler that times out must fail before the headers leave.
+            // Wait slightly longer than the handler, so that its timeout error determines the HTTP status.
             let deadline = deadline + Duration::from_secs(1);
             _ = timeout_at(deadline, poll_fn(|context| stream.poll_answer(context))).await;
             *response.status_mut() = stream.http_status();
@@ -151,7 +151,7 @@ impl Exchange {
 }
 
 impl Encoding {
-    /// Creates the response for a complete response.
+    /// Wraps a fully encoded message in an HTTP response.
     pub(crate) fn whole(self, answer: Bytes) -> Response<Outgoing> {
         self.response(match self {
             Self::Grpc => Outgoing::Message(answer),
@@ -175,7 +175,7 @@ impl Encoding {
         }
     }
 
-    /// Creates a response to which the handler adds responses.
+    /// Creates a streaming HTTP response whose messages are produced by `handler`.
     pub(crate) fn stream<F>(
         self,
         account: &Arc<Account>,

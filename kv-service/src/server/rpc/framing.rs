@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::status::{Code, Status};
 
-/// The length of the fields before each gRPC message, in bytes.
+/// The size of a gRPC message prefix (compression flag and length), in bytes.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// The format of the messages in a request and in its response.
@@ -23,7 +23,7 @@ pub(crate) enum Encoding {
 }
 
 impl Encoding {
-    /// The encoding that the headers of a request name.
+    /// Detects the encoding from a request's `Content-Type`.
     pub(crate) fn of(headers: &HeaderMap) -> Self {
         let is_grpc =
             headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
@@ -44,13 +44,13 @@ impl Encoding {
     }
 }
 
-/// Returns the fields before a gRPC message of `length` bytes.
+/// Returns the prefix for an uncompressed gRPC message of `length` bytes.
 pub(crate) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
-    let [a, b, c, d] = u32::try_from(length).expect("an answer is shorter than 4 GiB").to_be_bytes();
+    let [a, b, c, d] = u32::try_from(length).expect("responses are smaller than 4 GiB").to_be_bytes();
     [0, a, b, c, d]
 }
 
-/// Whether `data` is exactly one request without compression, of at most `limit` bytes.
+/// Whether `data` is exactly one uncompressed request of at most `limit` bytes.
 pub(super) fn is_one_plain(data: &[u8], limit: usize) -> bool {
     matches!(announced(data, limit), Ok(Some(length)) if length == data.len()) && !is_compressed(data)
 }

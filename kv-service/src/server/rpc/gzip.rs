@@ -1,4 +1,4 @@
-//! Decompresses a gRPC request in short steps, between which other calls run.
+//! Decompresses a gRPC request incrementally, so that other calls can run between steps.
 
 use std::io::{self, Write};
 
@@ -10,14 +10,14 @@ use super::status::{Code, Status};
 use crate::limits::{GZIP_DECODER_COST_BYTES, GZIP_STEP_INPUT_BYTES, GZIP_STEP_OUTPUT_BYTES};
 use crate::service::Share;
 
-/// The first bytes of gzip. `[RFC 1952 §2.3.1]`
+/// The gzip magic number. `[RFC 1952 §2.3.1]`
 const MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 /// A partly decompressed request.
 pub(super) struct Gunzip {
-    /// Exists only between steps, so that a small request never holds a decoder while it waits.
+    /// Set only while decompression is in progress, so that a small request never holds a decoder while it waits.
     decoder: Option<Box<MultiGzDecoder<Vec<u8>>>>,
-    /// The number of compressed bytes that the decoder has taken.
+    /// The number of compressed bytes consumed so far.
     position: usize,
     message: Option<Bytes>,
     max_bytes: usize,
@@ -29,13 +29,13 @@ impl Gunzip {
         Self { decoder: None, position: 0, message: None, max_bytes, memory }
     }
 
-    /// Continues with `input`, the whole compressed request each time. Returns the request once it is complete.
+    /// Decompresses the next chunk, and returns the request once it is complete. Pass the entire `input` on every call.
     pub(super) fn step(&mut self, input: &[u8]) -> Result<Option<Bytes>, Status> {
         if self.message.is_some() {
             return Ok(self.message.clone());
         }
         if !input.starts_with(&MAGIC) {
-            let text = "the request has an unknown compression (expected gzip): use gzip or no compression";
+            let text = "the request uses an unknown compression format: use gzip or no compression";
             return Err(Status::new(Code::Unimplemented, text));
         }
         let mut decoder = self.decoder.take().unwrap_or_else(|| Box::new(MultiGzDecoder::new(Vec::new())));

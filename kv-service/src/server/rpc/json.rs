@@ -9,7 +9,7 @@ use super::errors::{invalid, malformed};
 use super::status::Status;
 use crate::limits::MAX_JSON_PARTS;
 
-/// Parses a text that contains exactly one message. An empty text is a message without fields.
+/// Parses exactly one message. Empty input yields the default message.
 pub(crate) fn read<M: DeserializeOwned + Default>(text: &[u8]) -> Result<M, Status> {
     match prepare(text)? {
         Prepared::Empty => Ok(M::default()),
@@ -34,7 +34,9 @@ fn prepare(text: &[u8]) -> Result<Prepared<'_>, Status> {
     // Keys and values are in Base64, so they do not contain the commas and brackets counted here.
     let parts = text.iter().filter(|byte| matches!(byte, b',' | b'{' | b'[')).count();
     if parts > MAX_JSON_PARTS {
-        return Err(invalid(format!("the request has {parts} parts (expected at most {MAX_JSON_PARTS})")));
+        return Err(invalid(format!(
+            "the request has too many JSON elements (about {parts}; the limit is {MAX_JSON_PARTS})"
+        )));
     }
     if !text.windows(4).any(|part| part == b"null") {
         return Ok(Prepared::Text(text));
@@ -44,7 +46,7 @@ fn prepare(text: &[u8]) -> Result<Prepared<'_>, Status> {
     Ok(Prepared::Value(value))
 }
 
-/// Removes all fields that are `null`, because `null` fields have the same meaning as missing fields.
+/// Recursively removes `null` fields, which are equivalent to missing fields.
 fn remove_nulls(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -61,7 +63,7 @@ fn remove_nulls(value: &mut Value) {
 pub(crate) fn take_next(text: &mut BytesMut) -> Result<Option<Bytes>, Status> {
     text.advance(text.len() - without_mark(text.trim_ascii_start()).trim_ascii_start().len());
     check_encoding(text)?;
-    // A single byte does not show the encoding, and a byte order mark can arrive in pieces.
+    // Wait for more input: one byte is too little to detect UTF-16, and a byte order mark can arrive in pieces.
     if matches!(text[..], [0 | 0xfe | 0xff]) || MARK.starts_with(text) {
         return Ok(None);
     }
@@ -78,7 +80,7 @@ pub(crate) fn take_next(text: &mut BytesMut) -> Result<Option<Bytes>, Status> {
     }
 }
 
-/// Refuses UTF-16, because JSON on a network is UTF-8. `[RFC 8259 §8.1]`
+/// Rejects UTF-16, because JSON sent over a network must be UTF-8. `[RFC 8259 §8.1]`
 fn check_encoding(text: &[u8]) -> Result<(), Status> {
     if is_utf16(text) { Err(invalid("the request is in UTF-16 (expected UTF-8)")) } else { Ok(()) }
 }

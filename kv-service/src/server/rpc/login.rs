@@ -23,11 +23,11 @@ static TOKEN_HEADERS: [HeaderName; 4] = [
     HeaderName::from_static("grpc-metadata-authorization"),
 ];
 
-/// The calls that etcd also answers for a certificate that names no user. `etcdctl endpoint health` needs them.
-/// Invariant (guests only read): their handlers call [`Api::check_operator`] before any change.
+/// Calls that etcd allows even for a *guest*, a client whose certificate matches no user. `etcdctl endpoint health` needs
+/// them. Invariant (guests only read): their handlers call [`Api::check_operator`] before any change.
 const GUEST_CALLS: [&str; 2] = ["/etcdserverpb.Cluster/MemberList", "/etcdserverpb.Maintenance/Alarm"];
 
-/// The prefix of HTTP Basic authentication, with which browsers and Prometheus send name and password.
+/// The header prefix for HTTP Basic authentication, which browsers and Prometheus use.
 const BASIC: &str = "Basic ";
 
 /// Refuses requests from web pages, except for GET. Otherwise, any website could change the store through the browser
@@ -42,7 +42,7 @@ pub(crate) fn check_origin(request: &Request<Incoming>) -> Result<(), Status> {
     }
 }
 
-/// The error for all calls of a client without the required certificate.
+/// The error for a client that did not present the required certificate.
 pub(crate) fn no_certificate() -> Status {
     Status::new(Code::Unauthenticated, "the client needs a certificate signed by the cluster's CA")
 }
@@ -52,12 +52,12 @@ pub(crate) fn token(headers: &HeaderMap) -> Option<&HeaderValue> {
 }
 
 impl Api {
-    /// Whether a request names a user that this node cannot check yet, because the node has just started.
+    /// Whether a request carries credentials that this node cannot verify yet, because it has only just started.
     pub(crate) fn is_early(&self, headers: &HeaderMap) -> bool {
         !self.service.knows_access() && (token(headers).is_some() || self.certificate_user().is_some())
     }
 
-    /// The name of the user of a request without a token.
+    /// The user name from the client certificate, used for requests without a token.
     pub(crate) fn certificate_user(&self) -> Option<&str> {
         self.policy.certificate_user(&self.connection)
     }
@@ -67,7 +67,7 @@ impl Api {
         Arc::new(Self { scope: Scope::Monitoring, ..self.clone() })
     }
 
-    /// Returns the `Api` for the user whose token is in the headers of a call, or else for that of the certificate.
+    /// Authenticates a call by its token, or else by its client certificate, and returns the `Api` for that user.
     ///
     /// # Errors
     /// The client must log in first.
@@ -101,7 +101,7 @@ impl Api {
         Ok(Arc::new(Self { user, secret: access.secret().copied(), _token: in_use, ..Self::clone(&self) }))
     }
 
-    /// Like [`identified`](Self::identified), for a plain HTTP request with a name and a password.
+    /// Like [`identified`](Self::identified), for a plain HTTP request with Basic authentication.
     pub(crate) async fn signed_in(
         self: Arc<Self>,
         headers: &HeaderMap,
@@ -146,13 +146,13 @@ impl Api {
         Arc::new(Self { user, secret: self.service.access().secret().copied(), ..self.clone() })
     }
 
-    /// Whether this call runs without its certificate's user, because the node did not know yet that authentication is
-    /// enabled. A denial would be wrong and final, so such a call must fail with an error that clients retry.
+    /// Whether this call's client certificate was ignored because the node did not yet know that authentication is
+    /// enabled. The call must then fail with a retryable error, since clients treat a denial as final.
     fn lacks_certificate_user(&self) -> bool {
         self.user == UserId::NONE && self.arriving != Use::Anonymous && self.certificate_user().is_some()
     }
 
-    /// Converts a refusal of this call to its error.
+    /// Converts a refusal to the etcd error for this call.
     pub(crate) fn refused(&self, refusal: &Refusal) -> Status {
         match refusal {
             Refusal::Access(AccessError::NoUser) if self.lacks_certificate_user() => errors::login_ended(),
@@ -160,7 +160,7 @@ impl Api {
         }
     }
 
-    /// Whether the login of this call has ended: all clients were logged out, or its user has gone.
+    /// Whether this call's login is no longer valid, because all clients were logged out or the user was deleted.
     pub(crate) fn is_logged_out(&self, access: &Access) -> bool {
         if self.lacks_certificate_user() {
             return access.is_enabled();
@@ -169,7 +169,7 @@ impl Api {
         has_login && (access.secret() != self.secret.as_ref() || access.rights(self.user).is_err())
     }
 
-    /// Runs a call that stays open. Returns `None` if its login ends first.
+    /// Runs a long-lived call. Returns `None` if the user is logged out before it completes.
     pub(crate) async fn while_logged_in<T>(&self, call: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -179,7 +179,7 @@ impl Api {
     }
 }
 
-/// Decodes a name and a password, which are separated by a colon and encoded as Base64.
+/// Decodes Basic credentials: `user:password` in Base64.
 fn basic(value: &HeaderValue) -> Option<Credentials> {
     let encoded = value.to_str().ok()?.strip_prefix(BASIC)?;
     let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;

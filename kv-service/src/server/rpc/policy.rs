@@ -7,7 +7,7 @@ use raft_net::connector::Access;
 use super::tokens::Tokens;
 use crate::config::PolicyConfig;
 
-/// The item of a list that allows everything.
+/// The allowlist wildcard.
 const ANY: &str = "*";
 
 #[derive(Default)]
@@ -22,7 +22,7 @@ impl Policy {
         Self { config, tokens }
     }
 
-    /// The name of the user that a connection has without a login.
+    /// The client certificate's common name, if certificate authentication is enabled.
     pub(crate) fn certificate_user<'a>(&self, connection: &'a Access) -> Option<&'a str> {
         connection.common_name().filter(|_| self.config.has_certificate_users)
     }
@@ -35,7 +35,7 @@ impl Policy {
         is_listed(&self.config.hosts, host)
     }
 
-    /// The origin of a request from a web page, if that page may call the node.
+    /// The request's `Origin` header, if it is on the CORS allowlist.
     pub(crate) fn allowed_origin<'a>(&self, headers: &'a HeaderMap) -> Option<&'a HeaderValue> {
         headers
             .get(ORIGIN)

@@ -1,10 +1,10 @@
-//! Reads the requests of a call from the body of an HTTP request.
+//! Reads a call's request messages from the HTTP body.
 //!
-//! The node reserves memory for a request as its bytes arrive, and refuses the request if the connection gets no more.
-//! The node does not wait for that memory, because partly received requests could then wait for each other.
-//! Under pressure, a long request first waits until its whole length is reserved, so it is delayed and not refused.
-//! A complete short request (at most `MAX_SHORT_MESSAGE_BYTES`) waits for the memory that its execution needs.
-//! A complete long one waits while its connection is saturated, unless it has reserved that memory.
+//! Memory is reserved as bytes arrive. If the connection's budget is exhausted, the request is rejected, because
+//! partially received requests that waited for memory could deadlock. Under memory pressure, a large request reserves its
+//! full size up front, so it is delayed instead of rejected. Once fully received, a small request (at most
+//! `MAX_SHORT_MESSAGE_BYTES`) waits for the memory to execute it. A large request without an up-front reservation waits
+//! until its connection is no longer saturated.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -30,21 +30,21 @@ use crate::limits::{
 use crate::server::placement::leave_consensus_thread;
 use crate::service::{Account, Share, Use};
 
-/// Reads the requests of one call. Only [`decode`] depends on their type, so all calls share one compiled reader.
+/// Reads a call's requests. Only [`decode`] is generic over the message type, so the reader is compiled once.
 pub(crate) struct Requests {
     body: Incoming,
     encoding: Encoding,
     account: Arc<Account>,
-    /// The memory of `rest`.
+    /// The memory reserved for `rest`.
     reserved: Share,
-    /// Under pressure, the memory that the first request in `rest` needs when it is complete.
+    /// The up-front reservation for the first request in `rest`. Only made under memory pressure.
     expected: Option<Share>,
     /// The bytes that have arrived, but are not decoded yet.
     rest: BytesMut,
     /// The maximum length of a request, before and after its decompression.
     max_bytes: usize,
     arriving: Use,
-    /// The progress of the first request in `rest`, if it is compressed.
+    /// The decompression state of the first request in `rest`, if it is compressed.
     gunzip: Option<Box<Gunzip>>,
     is_over: bool,
 }
@@ -65,7 +65,7 @@ impl Requests {
         }
     }
 
-    /// Reads the request of a call that has exactly one request.
+    /// Reads the call's single request.
     pub(crate) async fn only<M: Message + Default + DeserializeOwned>(self) -> Result<(M, Share), Status> {
         let encoding = self.encoding;
         let (bytes, share) = self.only_encoded().await?;
@@ -77,7 +77,7 @@ impl Requests {
             && let Poll::Ready(Some(mut data)) =
                 self.body.poll_data(&mut Context::from_waker(Waker::noop()))?
         {
-            // Most requests have arrived completely when their handler starts.
+            // Fast path: most requests have fully arrived by the time their handler starts.
             if is_one_plain(&data, self.max_bytes)
                 && let Some(share) = self.account.try_take(Use::Running, running_bytes(data.len()))
             {
@@ -129,7 +129,8 @@ impl Requests {
         }
     }
 
-    /// Reads the next gRPC message. After its length prefix, it must make progress in each [`PARTIAL_MESSAGE_TIMEOUT`].
+    /// Reads the next gRPC message. Once the prefix has arrived, fails if the upload stalls for
+    /// [`PARTIAL_MESSAGE_TIMEOUT`].
     async fn next_message(&mut self) -> Result<Option<(Bytes, Share)>, Status> {
         let Some(length) = announced(&self.rest, self.max_bytes)? else { return Ok(None) };
         while self.rest.len() < length {
@@ -147,7 +148,7 @@ impl Requests {
             let message = self.decompress(length).await?;
             (self.share(message.len()).await, message)
         } else {
-            // A copy does not keep the whole buffer in memory.
+            // Copy the message, because a slice would keep the whole buffer alive.
             (self.share(length).await, Bytes::copy_from_slice(&self.rest[PREFIX_BYTES..length]))
         };
         self.gunzip = None;
@@ -157,7 +158,8 @@ impl Requests {
         Ok(Some((message, share)))
     }
 
-    /// Decompresses the first request of `rest`, on a worker: even a short request can take long.
+    /// Decompresses the first request in `rest`. Runs on a worker, because even a small request can be slow to
+    /// decompress.
     async fn decompress(&mut self, length: usize) -> Result<Bytes, Status> {
         loop {
             if let Some(gunzip) = &mut self.gunzip {
@@ -199,7 +201,7 @@ impl Requests {
         Ok(message.map(|message| (message, share)))
     }
 
-    /// Waits until the node has the memory for a request of this length.
+    /// Under memory pressure, reserves a large request's memory up front, waiting if necessary.
     async fn expect(&mut self, length: usize) {
         if length > MAX_UNRESERVED_REQUEST_BYTES
             && self.expected.is_none()
@@ -244,14 +246,14 @@ impl Requests {
         Ok(data)
     }
 
-    /// Adds bytes that have arrived, if the connection has memory for them.
+    /// Buffers received bytes. Fails if the connection's budget is exhausted.
     fn append(&mut self, data: &[u8]) -> Result<(), Status> {
         let length = self.rest.len() + data.len();
         if !self.reserved.try_resize(length.saturating_sub(MAX_UNCHARGED_REQUEST_BYTES)) {
             return Err(too_many_requests());
         }
         if length > self.rest.capacity() {
-            // The usual doubling would need twice the reserved memory.
+            // Grow by a quarter, because doubling could allocate twice the reserved memory.
             let mut larger = BytesMut::with_capacity(length + self.rest.len() / 4);
             larger.extend_from_slice(&self.rest);
             self.rest = larger;
@@ -260,7 +262,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Releases the memory of the decoded requests, once they are half of the buffer.
+    /// Shrinks the buffer and its reservation once at least half has been consumed.
     fn shrink(&mut self) {
         if self.rest.len() <= self.reserved.bytes() / 2 {
             self.rest = BytesMut::from(&self.rest[..]);
@@ -268,7 +270,7 @@ impl Requests {
         }
     }
 
-    /// Returns the memory for executing a complete request.
+    /// Reserves the memory to execute a fully received request.
     async fn share(&self, length: usize) -> Share {
         match length {
             ..=MAX_SHORT_MESSAGE_BYTES => self.account.take(Use::Running, running_bytes(length)).await,
@@ -294,7 +296,7 @@ async fn within<T>(limit: Duration, read: impl Future<Output = Result<T, Status>
     timeout(limit, read).await.map_err(late)?
 }
 
-/// The memory of a running request of this length. The node holds the request, and the command that it creates from it.
+/// The memory cost of executing a request of this length, which covers both the request and the command built from it.
 const fn running_bytes(length: usize) -> usize {
     REQUEST_COST_BYTES + 2 * length
 }

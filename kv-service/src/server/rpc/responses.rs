@@ -1,7 +1,7 @@
-//! The body of an HTTP response: a complete response, or a stream to which a handler adds responses.
+//! HTTP response bodies: either a single message, or a stream of messages produced by a handler.
 //!
-//! Invariant (whole messages): a response never ends inside a message. Clients would take that for a malformed message,
-//! so the body fails instead, which resets an HTTP/2 stream and closes an HTTP/1 connection.
+//! Invariant (whole messages): a response never ends mid-message, which clients would report as malformed. The body
+//! returns an error instead, which resets an HTTP/2 stream or closes an HTTP/1 connection.
 
 use std::mem;
 use std::pin::Pin;
@@ -27,7 +27,7 @@ use crate::tasks::workers::Workers;
 pub(crate) enum Outgoing {
     /// A complete JSON response.
     Text(Bytes),
-    /// A complete gRPC response. The trailers with the result of the call follow the response.
+    /// A complete gRPC message, to be followed by the status trailers.
     Message(Bytes),
     /// The state after `Message` was sent: only the trailers remain, which report success.
     Result,
@@ -35,7 +35,7 @@ pub(crate) enum Outgoing {
     Stream(Box<Stream>),
 }
 
-/// A handler has failed with this code after it had sent a part of a message.
+/// A handler failed with this code after sending part of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the response failed in the middle of a message: {0:?}")]
 pub(crate) struct Interrupted(pub(crate) Code);
@@ -48,9 +48,9 @@ pub(crate) type Handler = Pin<Box<dyn Future<Output = Result<(), Status>> + Send
 pub(crate) struct Stream {
     handler: Option<Handler>,
     answers: ResponseSender,
-    /// The gRPC trailers or the interruption, which follow the last response. `None` until the handler has ended.
+    /// The gRPC trailers or the error to emit after the last message. `None` until the handler finishes.
     ending: Option<Result<HeaderMap, Interrupted>>,
-    /// The HTTP status of a JSON stream that has failed with no response waiting.
+    /// The HTTP status of a JSON stream that failed with no messages buffered.
     failure: Option<StatusCode>,
     _memory: Share,
 }
@@ -68,26 +68,26 @@ struct Buffer {
 #[derive(Default)]
 struct State {
     bytes: Vec<u8>,
-    /// Answers that were moved out of `bytes` and are the next to be passed to the connection.
+    /// Encoded responses moved out of `bytes`, which the connection sends next.
     ready: Bytes,
     /// Whether the responses are lines of JSON.
     has_lines: bool,
     is_inside_message: bool,
-    /// Grows while the client reads.
+    /// Incremented whenever the client reads. Used to detect stalled clients.
     progress: u64,
     reader: Option<Waker>,
 }
 
-/// A response that contains only a text.
+/// Creates a plain-text response.
 pub(crate) fn text(status: StatusCode, text: &'static str) -> Response<Outgoing> {
     let mut response = Response::new(Outgoing::Text(Bytes::from_static(text.as_bytes())));
     *response.status_mut() = status;
     response
 }
 
-/// Runs a handler as a task of the workers, which ends when the returned future is dropped. The connection stops polling
-/// a stream while the client does not read. Without its own task, a handler would then miss its timeouts, and keep its
-/// place in the queue of the node.
+/// Spawns a handler as a worker task, which is cancelled when the returned future is dropped. The connection does not
+/// poll a stream while the client is not reading, so without its own task the handler would miss its timeouts and never
+/// leave the node's queue.
 pub(crate) fn in_task<F: Future<Output = Result<(), Status>> + Send + 'static>(
     workers: &Workers,
     handler: F,
@@ -96,7 +96,7 @@ pub(crate) fn in_task<F: Future<Output = Result<(), Status>> + Send + 'static>(
     async move { task.await.unwrap_or_else(|| Err(super::errors::stopped())) }
 }
 
-/// Runs a handler that answers from a copy of the store, and ends it if that copy keeps too much memory.
+/// Runs a handler that reads from a copy of the store, and aborts it if the copy pins too much memory.
 pub(crate) async fn unless_too_large<T>(
     copy: &Held,
     handler: impl Future<Output = Result<T, Status>>,
@@ -140,8 +140,8 @@ impl ResponseSender {
         });
     }
 
-    /// Announces a message in several parts. If the handler ends before [`end_message`](Self::end_message), the response is
-    /// [`Interrupted`].
+    /// Starts a message that is sent in several parts. If the handler exits before [`end_message`](Self::end_message),
+    /// the response is [`Interrupted`].
     pub(crate) fn begin_message(&self) {
         self.state().is_inside_message = true;
     }
@@ -158,13 +158,13 @@ impl ResponseSender {
         );
     }
 
-    /// Waits until the client can take a response of this length. See [`Backpressure::ready`].
+    /// Waits until a response of this length may be sent. See [`Backpressure::ready`].
     pub(crate) async fn ready(&self, bytes: usize) {
         self.0.backpressure.ready(bytes).await;
     }
 
-    /// Like [`ready`](Self::ready), but fails if the client reads nothing for a minute. The handler then ends,
-    /// and releases the copy of the store from which it was answering.
+    /// Like [`ready`](Self::ready), but fails if the client reads nothing for a minute, so that the handler exits and
+    /// releases its copy of the store.
     pub(crate) async fn ready_or_stalled(&self, bytes: usize) -> Result<(), Status> {
         loop {
             let before = self.state().progress;
@@ -193,7 +193,7 @@ impl ResponseSender {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks whether there are responses. If there are none, the next response wakes the task of `context`.
+    /// Polls for buffered responses, registering the waker if there are none.
     fn poll_filled(&self, context: &Context<'_>) -> Poll<()> {
         let mut state = self.state();
         if !state.bytes.is_empty() || !state.ready.is_empty() {
@@ -205,8 +205,8 @@ impl ResponseSender {
         Poll::Pending
     }
 
-    /// Removes and returns the next piece. Short pieces show the progress of a slow client. In a JSON stream, each
-    /// piece is a line, because clients such as etcd3gw parse each HTTP chunk as one message.
+    /// Takes the next chunk to send. Chunks are kept small so that a slow client's progress is visible. In a JSON stream
+    /// each chunk is one line, because clients such as etcd3gw parse each HTTP chunk as one message.
     fn take(&self) -> Option<Bytes> {
         let mut state = self.state();
         if state.ready.is_empty() && !state.bytes.is_empty() {
@@ -216,7 +216,7 @@ impl ResponseSender {
             true => state.ready.iter().position(|byte| *byte == b'\n').map_or(usize::MAX, |at| at + 1),
             false => MAX_UNREAD_BYTES,
         };
-        // Even an empty remainder would keep the buffer allocated.
+        // Move the last chunk out instead of splitting, because even an empty remainder keeps the buffer allocated.
         let piece =
             if end < state.ready.len() { state.ready.split_to(end) } else { mem::take(&mut state.ready) };
         state.progress += u64::from(!piece.is_empty());
@@ -255,7 +255,7 @@ impl Stream {
         self.failure.unwrap_or(StatusCode::OK)
     }
 
-    /// Records that the client reads, although the stream cannot send yet.
+    /// Records that the client is still reading, even though this stream cannot send yet.
     pub(crate) fn note_progress(&self) {
         self.answers.state().progress += 1;
     }

@@ -28,8 +28,7 @@ pub(crate) enum Code {
     Unauthenticated = 16,
 }
 
-/// The error of a failed call. Clients recognise some errors by their texts, so these texts must be identical
-/// to those of etcd.
+/// A gRPC error. Clients recognise some errors by their text, which must therefore match etcd's exactly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Status {
     pub(crate) code: Code,
@@ -74,7 +73,7 @@ pub(crate) fn add_result(headers: &mut HeaderMap, result: Result<(), &Status>) {
     }
 }
 
-/// Returns the code that [`add_result`] has added. A response without one counts as [`Code::Unknown`].
+/// Returns the status code set by [`add_result`], or [`Code::Unknown`] if there is none.
 pub(crate) fn result_code(headers: &HeaderMap) -> usize {
     let code = headers.iter().find(|(name, _)| **name == STATUS);
     code.and_then(|(_, code)| code.to_str().ok()?.parse().ok()).unwrap_or(Code::Unknown as usize)

@@ -14,7 +14,7 @@ use crate::limits::{MAX_REMEMBERED_TOKENS, MAX_TOKENS_PER_SWEEP};
 use crate::store::Access;
 use crate::store::token::{dated_token, verify};
 
-/// The time of the login in seconds since 1970, and the id of the user.
+/// The login time in Unix seconds, and the user id.
 type Key = (u64, u64);
 
 #[derive(Default)]
@@ -28,7 +28,7 @@ pub(crate) struct Tokens {
 
 #[derive(Default)]
 struct Uses {
-    /// The time of the last use. Each open call holds a further reference.
+    /// When each token was last used. Every open call holds a clone of its token's `Arc`.
     last: BTreeMap<Key, Arc<AtomicU64>>,
     /// Where the next sweep begins.
     cursor: Key,
@@ -69,7 +69,7 @@ impl Tokens {
 }
 
 impl Uses {
-    /// Returns the record of a token, unless its login and its last use are before `oldest`.
+    /// Returns a token's last-use timestamp, or `None` if it was neither issued nor used since `oldest`.
     fn begin(&mut self, key: Key, oldest: u64) -> Option<Arc<AtomicU64>> {
         let is_live =
             |last: &Arc<AtomicU64>| Arc::strong_count(last) > 1 || last.load(Ordering::Relaxed) >= oldest;

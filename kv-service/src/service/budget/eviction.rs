@@ -32,8 +32,9 @@ use super::{Account, Budget, CountGuard, Share, Use};
 use crate::limits::GUARANTEED_CONNECTION_BYTES;
 use crate::limits::eviction::{EVICTION_GRACE_TIME, EVICTION_INTERVAL, STALLED_STREAM_TIME};
 
-/// How many bytes the victims must hold together to be the cause of a refusal: what the refused account was missing, or
-/// what it holds itself, whichever is more. Keeps the minimum over all refusals since the last round.
+/// The minimum number of bytes that eviction victims must hold in total to be blamed for a refused reservation. For one
+/// refusal, this is the larger of the account's deficit and its own usage. Stores the smallest value since the last
+/// round.
 #[derive(Debug)]
 pub(super) struct Shortfall(AtomicUsize);
 
@@ -60,9 +61,9 @@ impl Default for Shortfall {
 #[derive(Debug, Default)]
 pub(super) struct Stalled {
     has_streams: AtomicBool,
-    /// The stalled bytes that other connections need, or 0 if only this connection lacks memory.
+    /// The stalled bytes to release for other connections, or 0 if only this connection is short of memory.
     to_release: AtomicUsize,
-    /// The total that the account had transferred at the end of the last interval.
+    /// The account's `transferred` counter at the end of the last interval.
     transferred: AtomicUsize,
     /// Whether the last write would have blocked.
     is_socket_full: AtomicBool,
@@ -72,7 +73,7 @@ pub(super) struct Stalled {
 }
 
 impl Account {
-    /// Waits until the whole length of a partly arrived request is reserved. The caller reads nothing meanwhile.
+    /// Reserves the full size of a partially received request, waiting if necessary. The caller must not read meanwhile.
     pub(crate) async fn expect(self: &Arc<Self>, bytes: usize) -> Share {
         let _delay = CountGuard::new(&self.delayed_requests);
         self.take(Use::Expected, bytes).await
@@ -84,8 +85,8 @@ impl Account {
     }
 
     fn incomplete_requests(&self) -> usize {
-        // The node withholds the flow-control window of a saturated connection, so its uploads cannot complete.
-        // Unauthenticated uploads count regardless, because all logins share their memory.
+        // Do not blame a saturated connection for incomplete uploads: the node is withholding its flow-control window.
+        // Unauthenticated uploads still count, because all logins share one memory pool.
         if self.is_saturated() {
             return self.held(&[Use::Anonymous]);
         }
@@ -108,12 +109,12 @@ impl Account {
         }
     }
 
-    /// Returns when the connection must call [`end_stalled_streams`](Self::end_stalled_streams). After the first call
-    /// of this method, the budget no longer closes the connection for unread responses without asking it.
+    /// Returns when the connection must call [`end_stalled_streams`](Self::end_stalled_streams). Calling this opts in to
+    /// per-stream eviction: the connection can then reset streams before it is closed for unread responses.
     pub(crate) async fn memory_is_needed(&self) {
         self.stalled.has_streams.store(true, Relaxed);
         self.stalled.must_end.notified().await;
-        // The caller first reads the window updates that have arrived, and sends what it can.
+        // Yield so that the caller can first process pending window updates and send what it can.
         yield_now().await;
     }
 
@@ -127,7 +128,7 @@ impl Account {
         let to_release = self.stalled.to_release.swap(0, Relaxed);
         let (streams, bytes) = match to_release {
             0 => end(STALLED_STREAM_TIME, usize::MAX),
-            // A stream stalls a little later than its response begins to count.
+            // Use half the interval, because a stream stalls slightly after its response is charged.
             _ => end(EVICTION_INTERVAL / 2, to_release),
         };
         let is_evicted = bytes < to_release / 2 && self.evict_if_stalled(waits_for_window);
@@ -153,7 +154,7 @@ impl Account {
         }
     }
 
-    /// Returns whether the connection is evicted.
+    /// Evicts the connection if its client caused the stall. Returns whether it did.
     fn evict_if_stalled(&self, waits_for_window: bool) -> bool {
         let is_stalled = self.is_stalled_by_client(waits_for_window);
         if is_stalled {
@@ -245,7 +246,7 @@ impl Budget {
     }
 
     pub(super) fn open_accounts(&self) -> impl Iterator<Item = Arc<Account>> + use<> {
-        // Dropping an account takes the lock, so the accounts are upgraded without it.
+        // Release the lock before upgrading, because dropping an account takes the same lock.
         let accounts: Vec<Weak<Account>> = self.accounts().values().cloned().collect();
         accounts.into_iter().filter_map(|account| account.upgrade())
     }

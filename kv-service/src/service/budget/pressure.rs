@@ -32,7 +32,7 @@ impl Budget {
         self.pressure.is_exhausted.load(Relaxed)
     }
 
-    /// The part of the budget for which the node has memory.
+    /// The budget size, capped by the memory that is actually available.
     pub(crate) fn available(&self) -> usize {
         self.total().min(self.pressure.available.load(Relaxed))
     }
@@ -40,9 +40,9 @@ impl Budget {
 
 impl Clients for Budget {
     fn transient_bytes(&self) -> u64 {
-        // The other uses are reservations, or can stay indefinitely.
+        // Other `Use` kinds are excluded because they are only reservations or can be held indefinitely.
         let requests = self.used.sum(&[Use::Arriving, Use::Running]);
-        // The encoding of a response leaves buffers of about its own size.
+        // Count responses twice, because encoding leaves behind buffers of about the same size.
         (requests + 2 * self.used.sum(&[Use::Pages, Use::Encoding, Use::Unread])) as u64
     }
 
@@ -61,7 +61,7 @@ impl Clients for Budget {
         let mut all: Vec<_> = self.open_accounts().collect();
         all.retain(|account| !account.is_restricted() || size(account) > 0);
         let count = all.len().saturating_sub(MIN_CONNECTIONS_WITHOUT_MEMORY as usize / 2).div_ceil(8);
-        // Of the small connections, the newest ones go first, even if an older one has a request in progress.
+        // Close the largest first. Among small connections, close the newest, regardless of requests in progress.
         all.sort_by_cached_key(|account| Reverse((size(account), account.id)));
         all.iter().take(count).for_each(|account| account.evict());
         if count > 0 {
@@ -78,7 +78,7 @@ impl Clients for Budget {
     }
 
     fn release_hoarded(&self) {
-        // Stalled clients can be the cause only if they hold as much memory as the node has left for them.
+        // Evict stalled clients only if they hold at least half of the memory that remains for clients.
         if self.closed_shortfalls[0].note(self.available() / 2) {
             self.shortage.notify_one();
         }
@@ -86,7 +86,8 @@ impl Clients for Budget {
 }
 
 impl Account {
-    /// Marks one of the few connections for probes and operators, which stay open for as long as they hold little memory.
+    /// Marks this as one of the few connections reserved for probes and operators. It is not closed while its usage is
+    /// low.
     pub(crate) fn mark_restricted(&self) {
         self.is_restricted.store(true, Relaxed);
     }
@@ -95,7 +96,7 @@ impl Account {
         self.is_restricted.load(Relaxed)
     }
 
-    /// Whether the memory of the node is less than the budget.
+    /// Whether less memory is available than the budget allows.
     pub(crate) fn is_under_pressure(&self) -> bool {
         self.budget.available() < self.budget.total()
     }
@@ -123,11 +124,11 @@ impl Account {
             Use::Pages => &[Use::Pages],
         };
         let used = self.budget.used.sum(kind);
-        // One call at a time runs whatever its length, so that none waits indefinitely.
+        // Always admit one call of any size, so that large calls cannot starve.
         if used <= MAX_SMALL_CONNECTION_BYTES && purpose != Use::Open && !self.budget.is_exhausted() {
             return 0;
         }
-        // The account counts twice, so that it leaves memory to the others.
+        // Count this account's usage twice, so that it leaves memory for other connections.
         (used + self.held(kind) + bytes).saturating_sub(self.budget.available() / 2)
     }
 }

@@ -1,8 +1,8 @@
 //! Limits the growth of flow-control windows.
 //!
-//! A window holds no memory, but lets a client send bytes that the node can no longer delay. Grants and requests together
-//! may fill half of the memory for requests, so the windows shrink before the budget refuses a request. A grant never
-//! counts against a request.
+//! A window uses no memory itself, but commits the node to accepting that many bytes. Each enlargement therefore needs a
+//! [`WindowGrant`]. Grants and requests together may use at most half of the request memory, so windows shrink before any
+//! request is rejected. Grants are ignored when admitting a request.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,8 +19,8 @@ impl WindowGrant {
         Some(Self(Arc::clone(account))).filter(Self::is_covered)
     }
 
-    /// Whether the budget still covers all grants. Under memory pressure it covers none, because only the stream window
-    /// bounds the bytes of a request that waits for its reservation.
+    /// Whether all grants still fit in the budget. Always false under memory pressure, because only the stream window
+    /// limits how much a client can send while its request waits for a reservation.
     pub(crate) fn is_covered(&self) -> bool {
         let budget = &self.0.budget;
         let granted = budget.granted.load(Relaxed);

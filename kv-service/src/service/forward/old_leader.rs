@@ -19,9 +19,8 @@ pub(in crate::service) struct OldLeader(Mutex<Option<CachedClient>>);
 
 struct CachedClient {
     client: Client,
-    /// The configuration from which `client` got the addresses of the members.
+    /// The membership that `client` was created for.
     members: Arc<Configuration>,
-    /// The credentials with which the client logs in.
     credentials: Option<Credentials>,
 }
 

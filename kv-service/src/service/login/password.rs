@@ -20,16 +20,16 @@ pub(super) const NO_PASSWORD: PasswordHash =
 /// 0020).
 const HASHED: &str = "\0bcrypt\0";
 
-/// What a password is compared with.
+/// The hashes to verify a password against.
 #[derive(Clone)]
 pub(super) struct Expected {
     pub(super) hash: PasswordHash,
-    /// A hash of the other algorithm, if the cluster uses both. A wrong password costs both calculations.
+    /// If the cluster uses both bcrypt and PBKDF2, a hash of the other kind, so that all failed logins take equally long.
     pub(super) decoy: Option<PasswordHash>,
 }
 
-/// Returns the user with this name, and the hash to compare the password with. A name without a password gets a hash
-/// too, so that the time of a refusal does not reveal which users exist.
+/// Looks up a user and their password hash. Unknown and passwordless users get a dummy hash, so that response times do
+/// not reveal which users exist.
 pub(super) fn hash_of(access: &Access, name: &str) -> (UserId, Expected) {
     let (user, hash) = match access.find(name) {
         Some((user, Some(hash))) => (user, hash.clone()),
@@ -62,7 +62,7 @@ pub(super) fn from_hashed(encoded: &str) -> Option<Secret> {
     bcrypt::parse(text.as_bytes()).map(|_| Secret(format!("{HASHED}{text}")))
 }
 
-/// A password that is too long for bcrypt uses PBKDF2 even with a `bcrypt_cost`, so that all its bytes count.
+/// Hashes a new password. Falls back to PBKDF2, despite `bcrypt_cost`, if bcrypt would truncate the password.
 pub(super) fn hash(Secret(password): &Secret, bcrypt_cost: Option<u8>) -> PasswordHash {
     if let Some(hash) = password.strip_prefix(HASHED).and_then(|text| bcrypt::parse(text.as_bytes())) {
         return hash;

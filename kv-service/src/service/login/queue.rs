@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::limits::{MAX_REMEMBERED_LOGIN_TURNS, MAX_WAITING_LOGINS};
 
-/// The address and the name in a login.
+/// A login's source address and hashed username.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Client {
     source: Source,
@@ -29,7 +29,7 @@ enum Source {
 }
 
 impl Client {
-    /// All changes of passwords count as one client.
+    /// The pseudo-client under which all password changes are queued.
     pub(super) const ADMINISTRATOR: Self = Self { source: Source::Administrator, name: 0 };
 
     pub(super) fn new(source: Option<IpAddr>, name: &str) -> Self {
@@ -51,7 +51,7 @@ struct State {
     is_taken: bool,
     /// The waiting clients, in the order of their arrival.
     waiting: Vec<(Client, oneshot::Sender<Turn>)>,
-    /// The clients of the past turns. The newest comes last.
+    /// Recently served clients, oldest first.
     served: VecDeque<Client>,
 }
 
@@ -80,7 +80,7 @@ impl Queue {
         turn
     }
 
-    /// Whether clients wait, and this client neither waits nor had a recent turn.
+    /// Whether `client` is a newcomer (neither queued nor recently served) and other clients are already waiting.
     pub(super) fn delays_newcomer(&self, client: Client) -> bool {
         let state = self.state();
         let mut known = state.waiting.iter().map(|(client, _)| client).chain(&state.served);
@@ -114,7 +114,7 @@ impl State {
         Some(sender)
     }
 
-    /// Removes the newest client with the most frequent address, and among those with the most frequent name.
+    /// Drops the newest entry from the address with the most entries, preferring the most frequent username.
     fn evict(&mut self) {
         let (mut sources, mut names) = (BTreeMap::<_, usize>::new(), BTreeMap::<_, usize>::new());
         for (client, _) in &self.waiting {

@@ -23,7 +23,7 @@ use crate::service::upgrade::without_raise;
 use crate::service::{Answered, Service};
 
 impl Service {
-    /// Changes a member, through the leader.
+    /// Applies a membership edit, forwarding it to the leader if necessary.
     pub(crate) async fn edit_members(
         &self,
         edit: Edit,
@@ -68,7 +68,7 @@ impl Service {
 
     async fn edit_as_leader(&self, edit: &Edit, user: UserId, deadline: Instant) -> Result<Edited, Refusal> {
         self.check_operator(user).await?;
-        // After this read, the node knows all changes that were complete before the call. So no denial is outdated.
+        // Do a linearizable read first, so that an edit is never denied because of stale membership.
         let confirmed = self.parts.node.read(Consistency::Linearizable, |_store| ()).await;
         confirmed.map_err(|error| self.read_refusal(error))?;
         // Promoting a responsive learner adds a reachable voter, so it cannot break the quorum.
@@ -99,8 +99,8 @@ impl Service {
         Ok(edited)
     }
 
-    /// Returns `Some` if the learner answers within an election timeout, and then has all entries that are
-    /// committed now. `[Ongaro §4.2.1]`
+    /// Returns `Some` if the learner responds and reaches the current commit index within an election timeout. `[Ongaro
+    /// §4.2.1]`
     async fn catches_up(&self, id: NodeId) -> Option<()> {
         let target = self.parts.node.status().await?.raft.commit_index;
         let (began, limit) = (Instant::now(), self.parts.election_timeout);
@@ -121,7 +121,7 @@ impl Service {
         let members = self.observed.borrow().configuration.clone();
         let answer = match members {
             None => ClaimAnswer::NoCluster,
-            // The cluster may need the vote of this node to elect a leader.
+            // Already a member: accept without asking the leader, since electing one may need this member's vote.
             Some(members) if members.member(node.id).is_some() => ClaimAnswer::Decided(Ok(node.id)),
             Some(members) => {
                 let claim = Edit::Claim(node);
@@ -138,7 +138,7 @@ impl Service {
     /// Returns a random id for a member that has not started.
     pub(crate) fn mint_member_id(&self) -> NodeId {
         let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
-        // Scripts split the output of `etcdctl`, which pads ids of fewer than 16 digits with spaces.
+        // Force 16 hex digits: `etcdctl` pads shorter ids with spaces, which breaks scripts that split its output.
         NodeId::new(rng.next_u64() | 1 << 60).expect("one bit is set")
     }
 
@@ -150,8 +150,8 @@ impl Service {
         self.observe().wait_for(has_notes).await.is_ok()
     }
 
-    /// Records the addresses and the advertised URLs of this node in the configuration, once after each start. With
-    /// etcd's flags, the peer address of a restart can be unset or outdated, so only an operator changes it.
+    /// Publishes this node's addresses and advertised URLs to the cluster configuration at startup. When run with etcd
+    /// flags, a node may restart with a missing or stale peer address, so only an operator can change that address.
     pub(crate) async fn publish_profile(&self) {
         let profile = &self.parts.profile;
         let (node, overwrites) = (profile.applicant(self.local()), profile.is_like_etcd);
@@ -168,7 +168,7 @@ impl Service {
         }
     }
 
-    /// Repeats a change until the leader decides. Returns whether the leader has accepted it.
+    /// Retries an edit until the leader accepts or denies it. Returns whether it was accepted.
     async fn publish(&self, edit: Edit) -> bool {
         while self.wait_for_notes().await {
             match self.edit_members(edit.clone(), UserId::CLUSTER, Instant::now() + self.time_limit(0)).await

@@ -67,7 +67,7 @@ impl Page {
 
     pub(super) fn failures(&self, to: &mut Writer<'_>) -> fmt::Result {
         let (requests, node) = (&self.requests, self.node.metrics());
-        // OpenMetrics allows no counter without the suffix `_total`.
+        // Exported as gauges, because OpenMetrics requires counter names to end in `_total`.
         to.gauge(
             "etcd_server_health_success",
             "Requests to /health that passed",

@@ -1,4 +1,4 @@
-//! Counts gRPC calls by method and result. A call takes no lock and allocates nothing.
+//! Counts gRPC calls by method and status code, without locking or allocating per call.
 
 use std::sync::{Arc, OnceLock};
 use std::{array, fmt};
@@ -32,7 +32,7 @@ const CODES: [&str; 17] = [
 /// The code of a call that ends without a result.
 const CANCELED: usize = 1;
 
-/// The calls since the node started. A method appears with its first call.
+/// Per-method call metrics since startup. A method is exported only after its first call.
 #[derive(Debug)]
 pub(crate) struct GrpcCalls([OnceLock<Arc<Method>>; Self::MAX_METHODS]);
 
@@ -46,10 +46,10 @@ struct Method {
     sent_bytes: Counter,
 }
 
-/// A running call, which counts as handled when this value is dropped.
+/// An in-flight call, recorded as handled on drop.
 pub(crate) struct GrpcCall {
     method: Arc<Method>,
-    /// `None` if the duration depends on other clients.
+    /// `None` if the latency is not recorded, because the call waits for other clients.
     began: Option<Instant>,
     code: usize,
 }
@@ -63,7 +63,7 @@ impl Default for GrpcCalls {
 impl GrpcCalls {
     pub(crate) const MAX_METHODS: usize = 64;
 
-    /// Counts the start of a call. Each `path` has its own `number`, below [`Self::MAX_METHODS`].
+    /// Records the start of a call. `number` must be unique to `path` and less than [`Self::MAX_METHODS`].
     pub(crate) fn start(&self, number: usize, path: &'static str, kind: &'static str) -> GrpcCall {
         let method = self.0[number].get_or_init(|| {
             let (service, name) = path.trim_start_matches('/').split_once('/').unwrap_or_default();
@@ -116,7 +116,7 @@ impl Method {
 }
 
 impl GrpcCall {
-    /// Keeps a wait for a lock out of the latencies, on which etcd's stock alert fires.
+    /// Excludes this call from the latency histogram, so that lock waits do not trigger etcd's stock latency alert.
     pub(crate) const fn without_duration(mut self) -> Self {
         self.began = None;
         self

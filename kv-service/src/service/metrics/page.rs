@@ -36,7 +36,7 @@ pub(crate) struct Page {
     pub(crate) connected: Vec<NodeId>,
     pub(crate) requests: Arc<Requests>,
     pub(crate) grpc_calls: Arc<GrpcCalls>,
-    /// The size of the store as the quota counts it.
+    /// The store size, as counted against the quota.
     pub(crate) used_bytes: u64,
     pub(crate) budget: Arc<Budget>,
     pub(crate) memory: Arc<Memory>,
@@ -52,7 +52,7 @@ pub(crate) struct Page {
     pub(crate) refused_copies: u64,
     pub(crate) has_recovered_learner: bool,
     pub(crate) is_stalled: bool,
-    /// The state of the continuous backup, if the node has a target.
+    /// The continuous backup's status, if a backup target is configured.
     pub(crate) backup: Option<Report>,
 }
 
@@ -66,7 +66,7 @@ impl Page {
         page
     }
 
-    /// Writes the page in the text format 0.0.4 of Prometheus.
+    /// Writes the page in the Prometheus 0.0.4 text format.
     pub(crate) fn prometheus_text(self) -> String {
         to_prometheus_text(&self.open_metrics())
     }
@@ -245,7 +245,7 @@ impl Page {
         to.counter("kv_peer_received_bytes", "Bytes received from other members", received)
     }
 
-    /// Writes the metrics of etcd about each other member. Their label is the id as `etcdctl` prints it.
+    /// Writes etcd's per-peer metrics, labelled with the member id as `etcdctl` prints it.
     fn links(&self, to: &mut Writer<'_>) -> fmt::Result {
         let labelled: Vec<_> =
             self.peers.iter().map(|(id, peer)| (format!("{:x}", id.get()), peer)).collect();

@@ -33,7 +33,7 @@ impl Usage {
         }
     }
 
-    /// Returns only the memory. Unlike [`now`](Self::now), the call does not list all open connections.
+    /// Returns the resident set size. Cheaper than [`now`](Self::now), which lists every open file descriptor.
     #[cfg(target_os = "linux")]
     pub(crate) fn resident_bytes() -> u64 {
         let memory = fs::read_to_string("/proc/self/statm").unwrap_or_default();
@@ -54,8 +54,8 @@ impl Usage {
     }
 }
 
-/// Returns the field of `/proc/self/stat` with this number in `proc(5)`. The second field contains the
-/// program's name in parentheses. The name can contain spaces, so the parser starts after it.
+/// Returns field `number` of `/proc/self/stat`, as numbered in `proc(5)`. Parsing starts after field 2, the parenthesized
+/// process name, which can contain spaces.
 #[cfg(target_os = "linux")]
 fn field(stat: &str, number: usize) -> Option<u64> {
     stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(number - 3)?.parse().ok()
@@ -72,7 +72,7 @@ fn cpu(stat: &str) -> Option<Duration> {
     Some(ticks(field(stat, 14)? + field(stat, 15)?))
 }
 
-/// The field `starttime` counts from the boot of the machine.
+/// Converts the `starttime` field, which is relative to boot, to Unix time.
 #[cfg(target_os = "linux")]
 fn started(stat: &str) -> Option<Duration> {
     let system = fs::read_to_string("/proc/stat").ok()?;

@@ -8,7 +8,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeCounterValue, MetricE
 use prometheus_client::metrics::MetricType;
 use raft_core::metrics::{Durations, Histogram};
 
-/// Writes one metric after the other. The names of counters get the suffix `_total`.
+/// Encodes metrics sequentially, appending `_total` to counter names.
 pub(super) struct Writer<'a>(pub(super) DescriptorEncoder<'a>);
 
 impl Writer<'_> {
@@ -25,8 +25,8 @@ impl Writer<'_> {
     ) -> fmt::Result {
         let mut metric = self.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (value, number) in values {
-            // The encoder escapes line ends, quotes and backslashes. The format has no escapes for other
-            // control characters.
+            // Sanitize the control characters that the format cannot escape. The encoder handles newlines, quotes and
+            // backslashes.
             let lines: Vec<_> = value.as_ref().split('\n').map(printable).collect();
             metric.encode_family(&[(label, lines.join("\n"))])?.encode_gauge(&number.into().0)?;
         }
@@ -83,8 +83,8 @@ impl Writer<'_> {
     }
 }
 
-/// Converts a page to the older text format of Prometheus. There, the description of a counter has the name of its
-/// samples. Whole numbers lose their fraction, as on etcd's page, because scripts parse them as integers.
+/// Converts OpenMetrics to the older Prometheus text format, in which a counter's `HELP` and `TYPE` lines include the
+/// `_total` suffix. Also strips `.0` from whole numbers to match etcd, because scripts parse them as integers.
 pub(super) fn to_prometheus_text(open_metrics: &str) -> String {
     let mut page = String::with_capacity(open_metrics.len());
     let mut lines = open_metrics.lines().filter(|line| *line != "# EOF");

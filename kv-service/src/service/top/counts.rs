@@ -49,12 +49,12 @@ pub(super) struct Sketches {
     pub(super) prefixes: Sketch<Prefix>,
 }
 
-/// The first request of a thread creates its sketches. The alignment keeps two locks out of one cache line.
+/// One thread's sketches, created on its first request. The alignment prevents false sharing between locks.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Shard(Mutex<Option<Sketches>>);
 
-/// The state of a connection that a report reads.
+/// The per-connection state needed for reports.
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) remote: Option<SocketAddr>,
@@ -64,7 +64,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Returns the client and the connection.
+    /// Returns two sources: the client as a whole, and this connection.
     pub(super) fn sources(&self, user: UserId) -> [Source; 2] {
         let address = self.remote.map(|remote| remote.ip().to_canonical());
         let port = self.remote.map_or(0, |remote| remote.port());
@@ -80,10 +80,10 @@ impl Connection {
 #[derive(Debug)]
 pub(in crate::service) struct Load {
     started: Instant,
-    /// Its seed is random, so a client cannot choose keys that share a bucket.
+    /// Randomly seeded, so that a client cannot craft colliding keys.
     pub(super) hasher: RandomState,
     shards: [Shard; MAX_COUNT_SHARDS],
-    /// The open connections that have had a watch, by their address in memory.
+    /// The open connections that have ever created a watch, keyed by pointer address.
     watchers: Mutex<BTreeMap<usize, Arc<Connection>>>,
     pub(super) slow: SlowLog,
 }
@@ -99,7 +99,7 @@ impl Load {
         Self { started: Instant::now(), hasher, shards, watchers, slow }
     }
 
-    /// Calls `count` with the sketches of this thread, and with the period of `now`.
+    /// Calls `count` with this thread's sketches and the number of the counting period that contains `now`.
     pub(super) fn count(&self, now: Instant, count: impl FnOnce(&mut Sketches, u64)) {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static SHARD: usize = THREADS.fetch_add(1, Ordering::Relaxed) % MAX_COUNT_SHARDS);
@@ -119,7 +119,7 @@ impl Load {
         lock(&self.watchers).remove(&Arc::as_ptr(connection).addr());
     }
 
-    /// Returns the largest counts of the recent past.
+    /// Returns the top counts over the current and previous periods.
     pub(super) fn counts(&self) -> NodeCounts {
         let now = Instant::now();
         let period = self.period(now);

@@ -6,7 +6,7 @@ use kv_client::escape::printable_bytes;
 use super::prefix::Prefix;
 use crate::limits::top::MAX_PREFIX_BYTES;
 
-/// The main key or range of a request: that of its first write, or else that of its first read. It has no values.
+/// A request's main key or range, taken from its first write, or else its first read. Never includes values.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::service) struct RequestKeys {
     pub(super) start: Prefix,
@@ -47,7 +47,7 @@ impl RequestKeys {
     }
 }
 
-/// Quotes a key or a name, so that it cannot look like further fields of a line in the log.
+/// Quotes a key or a name, so that it cannot inject fields into a log line.
 pub(super) fn quoted(text: &[u8]) -> String {
     format!("\"{}\"", escaped(text).replace('"', "\\\""))
 }
@@ -65,8 +65,8 @@ pub(super) const fn start(keys: Keys<'_>) -> &[u8] {
     }
 }
 
-/// Calls `visit` with the keys and the length of each write, and returns whether there is one. Only one branch runs.
-/// The node does not know that branch yet, so it takes the first one that writes.
+/// Calls `visit` with each write's keys and size, and returns whether there were any writes. Which branch will run is not
+/// known yet, so only the first branch that contains writes is visited.
 pub(super) fn each_write(transaction: &Transaction<'_>, visit: &mut dyn FnMut(Keys<'_>, u32)) -> bool {
     [&transaction.then, &transaction.or_else].into_iter().any(|branch| {
         let mut has_write = false;

@@ -9,7 +9,7 @@ pub(super) struct Round {
     pub(super) budget_bytes: usize,
     /// The memory of all open streams and watches.
     pub(super) open_bytes: usize,
-    /// The refusals of connections that have closed since, and of the node's memory control.
+    /// Shortfalls reported by now-closed connections and by the node's memory control.
     pub(super) other_refusals: Refusals,
     pub(super) connections: Vec<Sample>,
 }
@@ -17,7 +17,7 @@ pub(super) struct Round {
 /// What one connection did during the interval.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Sample {
-    /// The bytes of unread responses and incomplete requests, at the start or the end, whichever is less.
+    /// The bytes of unread responses and incomplete requests: the lower of the values at the interval's start and end.
     pub(super) waiting_bytes: usize,
     /// The bytes that the client sent and read.
     pub(super) transferred_bytes: usize,
@@ -68,13 +68,13 @@ pub(super) fn decide(round: &Round) -> Vec<(usize, Action)> {
         actions.push((victim.index, Action::Release(victim.bytes)));
         open[victim.index].was_spared = false;
     }
-    // This comes second: a connection that had just ended its streams would have nothing left to release, and close.
+    // `EndOwnStreams` must follow `Release`. Otherwise a victim would have no streams left to release and be closed.
     for (index, sample) in round.connections.iter().enumerate() {
         if sample.refusals.smallest().is_some() && sample.waiting_bytes > MAX_SMALL_CONNECTION_BYTES {
             actions.push((index, Action::EndOwnStreams));
         }
     }
-    // With the allocator's overhead, two fifths fill half of the budget.
+    // Two fifths plus the 25% allocator overhead is half of the budget.
     if round.open_bytes > round.budget_bytes / 5 * 2 {
         for victim in victims(open, round.other_refusals.open, MAX_SMALL_CONNECTION_BYTES, target) {
             actions.push((victim.index, Action::Close));
@@ -101,7 +101,7 @@ fn victims(
     let shortfalls = candidates.iter().filter_map(|candidate| candidate.shortfall);
     let Some(shortfall) = shortfalls.chain(other_shortfall).min() else { return Vec::new() };
 
-    // A victim must hold over twice as much as some refused connection. A closed connection holds nothing.
+    // A victim must hold more than twice as much as the smallest refused connection. Closed connections count as 0.
     let refused = candidates.iter().filter(|candidate| candidate.shortfall.is_some());
     let smallest_refused = match other_shortfall {
         Some(_) => 0,
