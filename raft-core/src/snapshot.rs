@@ -13,8 +13,7 @@ use bytes::Bytes;
 use crate::membership::configuration::Configuration;
 use crate::types::{EntryId, LogIndex, Term};
 
-/// Describes a snapshot, which contains the state after `last` was applied, and the configuration at that
-/// entry.
+/// Snapshot metadata. A snapshot holds the state and configuration as of entry `last`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotMeta {
     /// The last entry that the snapshot includes.
@@ -38,7 +37,7 @@ impl SnapshotMeta {
     }
 }
 
-/// The id of a transfer of a snapshot, which is unique within the process.
+/// A snapshot transfer id, unique within the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransferId(pub u64);
 
@@ -165,9 +164,9 @@ pub trait SnapshotView: Send {
     /// A write to `out` has failed.
     fn write_to(&self, out: &mut dyn io::Write) -> io::Result<()>;
 
-    /// Like [`write_to`](Self::write_to), but can leave a check of the bytes to the store. The store drops the view
-    /// first, so a check that decodes the state needs no memory for a further copy. The store must not publish a
-    /// snapshot whose check fails.
+    /// Like [`write_to`](Self::write_to), but may return a check for the store to run on the written bytes. The store
+    /// drops the view first, so a check that decodes the state does not need memory for an extra copy. If the check
+    /// fails, the store must not publish the snapshot.
     ///
     /// # Errors
     /// A write to `out` has failed.
@@ -175,8 +174,8 @@ pub trait SnapshotView: Send {
         self.write_to(out).map(|()| None)
     }
 
-    /// Whether the view keeps much memory that the state no longer needs. The snapshot then waits for no other member,
-    /// and the store writes it at the full speed of the disk.
+    /// Whether the view pins a lot of memory that the live state no longer needs. If so, the snapshot is written at full
+    /// disk speed, without waiting for other members.
     fn is_urgent(&self) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! Defines the trait of the replicated state machine, which an application implements.
+//! The replicated state machine trait, implemented by the application.
 
 use std::any::Any;
 use std::error::Error;
@@ -45,9 +45,9 @@ pub trait StateMachine: Send + 'static {
     /// microsecond. Between two polls of the network, the node applies entries only up to a fixed total cost,
     /// so that heartbeats are not delayed.
     ///
-    /// The node may call this method before earlier entries are applied. If they can make this entry slower, return
-    /// at least 2, and at least 1 for each value or range that the entry reads. The node then repeats the estimate
-    /// unless the earlier entries are few and short.
+    /// This method may be called before earlier entries are applied. If those could make this entry slower, count at
+    /// least 1 per value or range that it reads, with a minimum total of 2. The node then re-estimates the cost, unless
+    /// the earlier entries are few and short.
     ///
     /// The node applies an entry that costs at least [`LONG_COST`] on a background thread. During that time
     /// the node still sends heartbeats and replicates entries, but later entries wait. Reads wait too, unless
@@ -56,15 +56,15 @@ pub trait StateMachine: Send + 'static {
         1
     }
 
-    /// Whether this entry and the later ones must wait, for example for memory. The node keeps replicating and voting,
-    /// and asks again after each of its inputs.
+    /// Whether to postpone this entry and all later ones, for example until memory is available. The node keeps
+    /// replicating and voting, and checks again after each input.
     #[doc(hidden)]
     fn defers(&self, _entry: &EntryRef<'_>) -> bool {
         false
     }
 
-    /// Returns a copy of the state, which serves reads while a background thread applies a long entry. The
-    /// entry must not change the copy. This call blocks the node, so it should take constant time.
+    /// Returns a copy of the state to serve reads while a background thread applies an expensive entry. Applying the
+    /// entry must not affect the copy. This call blocks the node, so it should take constant time.
     fn copy_for_reads(&self) -> Option<Self>
     where
         Self: Sized,
@@ -76,40 +76,40 @@ pub trait StateMachine: Send + 'static {
     /// node applies more entries. This call blocks the node, so it should be fast even for a large state.
     fn freeze(&self) -> Box<dyn SnapshotView>;
 
-    /// Like [`freeze`](Self::freeze), for a snapshot with these members. The node calls this method, so that the snapshot
-    /// can have a format that all of them read.
+    /// Like [`freeze`](Self::freeze), but receives the membership so that it can pick a snapshot format that all members
+    /// can read. This is the variant that the node calls.
     fn freeze_for(&self, _members: &Configuration) -> Box<dyn SnapshotView> {
         self.freeze()
     }
 
-    /// The version of this binary's commands and state. A kv-service `Replica` raises the cluster's version once all
-    /// members support it. Above 1, a new member gets the newest snapshot instead of the entries that it covers, which
-    /// may be of a version that the member no longer reads.
+    /// The version of this binary's commands and state. A kv-service `Replica` raises the cluster version once all
+    /// members support it. If the version is above 1, new members start from the latest snapshot instead of replaying old
+    /// entries, whose format they may no longer support.
     fn application_version(&self) -> u32 {
         1
     }
 
-    /// Returns what a `Replica` of kv-service knows about the types of its own state machines.
+    /// Type information that a kv-service `Replica` provides for its own state machines.
     #[doc(hidden)]
     fn reflection(&self) -> Option<Box<dyn Any>> {
         None
     }
 
-    /// Returns `Some` if the state is on disk: the last entry that this state contains, or [`EntryId::ZERO`]. A starting
-    /// node continues after that entry, and loads its snapshot only if the snapshot is newer or was just restored from a backup. It calls
-    /// [`apply`](Self::apply) on a background thread, so `apply` may wait for the disk. The node stops if
-    /// [`restore`](Self::restore) changes the result to another entry than that of the snapshot.
+    /// An on-disk state machine returns its last applied entry, or [`EntryId::ZERO`] if it has applied none. Other state
+    /// machines return `None`. At startup the node resumes after that entry, and loads its snapshot only if the snapshot
+    /// is newer or was just restored from a backup. [`apply`](Self::apply) runs on a background thread, so it may block
+    /// on I/O. The node stops if [`restore`](Self::restore) changes this value to anything but the snapshot's last entry.
     ///
-    /// `apply` must store the id of its last entry in the same transaction as its changes. A snapshot must contain that
-    /// id, and [`restore`](Self::restore) must replace the state and the id in one transaction. A job outlives an
-    /// aborted node, so each transaction should fail if the stored id is not the expected one.
+    /// `apply` must store the id of its last entry in the same transaction as its changes. Snapshots must include that
+    /// id, and [`restore`](Self::restore) must replace the state and the id atomically. A background job can keep running
+    /// after the node is aborted, so each transaction should fail if it finds an unexpected stored id.
     fn durably_applied(&self) -> Option<EntryId> {
         None
     }
 
-    /// Returns a function that computes a digest of the current state, in the format of this
-    /// [version](Self::application_version). A `Replica` of kv-service compares the digests of all members. Entries
-    /// wait during this call, but not while the function runs. `None` means that the state is not compared.
+    /// Returns a function that computes a digest of the current state in the given [version](Self::application_version)'s
+    /// format, or `None` to opt out. A kv-service `Replica` compares digests across members. This call delays applying
+    /// entries, but running the returned function does not.
     fn prepare_digest(&self, _version: u32) -> Option<Digester> {
         None
     }

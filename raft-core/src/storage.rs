@@ -1,8 +1,7 @@
 //! Defines the traits of a node's log store and snapshot store. The crates raft-log and raft-snapshot
 //! implement these traits.
 //!
-//! No method waits for a disk. A store reports its results as events to a [`Sink`], which the store gets when
-//! it is opened.
+//! No method blocks on disk I/O. A store reports results as events to the [`Sink`] that it was opened with.
 //!
 //! # Use your own stores
 //!
@@ -76,8 +75,7 @@ use crate::types::{EntryId, HardState, LogIndex, NodeId, Term, WriteId};
 /// not block.
 pub type Sink<E> = Arc<dyn Fn(E) + Send + Sync>;
 
-/// The reason why a store has failed. The message states where the store has failed, what it has found, what
-/// it expected, and what to do.
+/// A store failure. The message says where it happened, what was found, what was expected, and what to do.
 pub type StoreError = Arc<dyn Error + Send + Sync>;
 
 /// A write to the log. Each field except `id` can be empty. The store applies the changes in the order in
@@ -191,22 +189,22 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Whether a crash during `initialize` has left the cluster id on the disk of the node `id`, without the first
-    /// configuration entry. The node then starts as a new node without a cluster. That is safe, because a node tells
-    /// its peers the id only after the first configuration is durable. A node whose log is empty because of disk
-    /// damage keeps its hard state.
+    /// Whether node `id` crashed during `initialize`, after storing the cluster id but before storing the first
+    /// configuration entry. If so, it starts as a new node with no cluster. This is safe because peers learn the cluster
+    /// id only after the first configuration is durable. A node whose log is empty due to corruption keeps its hard
+    /// state.
     #[must_use]
     pub fn is_partly_initialized(&self, id: NodeId, snapshot: &SnapshotMeta) -> bool {
         let never_written = self.last == EntryId::ZERO && self.floor == VoteFloor::LastEntry;
-        // A lone voter campaigns in the same write. All other nodes get their configuration from a leader, so they
-        // campaign in term 3 at the earliest.
+        // A sole voter stores its term 2 vote in the same write as the cluster id. Nodes that receive their configuration
+        // from a leader cannot campaign before term 3, so they never match.
         let vote = (self.hard_state.current_term, self.hard_state.voted_for);
         let has_campaigned = vote == (Term(2), Some(id)) && snapshot.configuration.is_none();
         never_written && (vote == (Term(1), None) || has_campaigned)
     }
 
-    /// Whether the log and the snapshot are as a restore from a backup leaves them: the snapshot founds a single-member
-    /// cluster, which has appended nothing yet. A state on disk then predates this cluster, whatever entry it is at.
+    /// Whether the node was just restored from a backup: the snapshot bootstraps a single-member cluster and the log is
+    /// empty. Any on-disk state machine then predates this cluster, regardless of its applied index.
     pub(crate) fn is_just_restored(&self, snapshot: &SnapshotMeta) -> bool {
         let is_alone = snapshot.configuration.as_ref().is_some_and(|members| members.members().len() == 1);
         let is_empty = self.base == snapshot.last && self.last == snapshot.last;
@@ -280,7 +278,7 @@ pub trait LogStore {
     /// Queues a read. The store answers it with [`LogEvent::Read`].
     fn read(&mut self, request: ReadRequest);
 
-    /// Allows the store to remove all entries through `through` (inclusive).
+    /// Allows the store to remove all entries up to and including `through`.
     fn compact(&mut self, through: LogIndex);
 
     /// The number of bytes that the store has written, including padding. When the store is opened, the count

@@ -28,16 +28,16 @@ impl Indexes {
     }
 
     fn violation(self, before: Self) -> Option<&'static str> {
-        // A state on disk can start after a log that has lost entries. It then stays until the log has them again.
+        // If the log lost entries, an on-disk state machine can start ahead of it, and waits for the log to catch up.
         let waits_for_log = self.applied == before.applied && before.applied > before.commit;
         if self.commit < before.commit {
-            Some("the commit index falls")
+            Some("the commit index decreased")
         } else if self.commit > self.last {
-            Some("the commit index passes the log")
+            Some("the commit index is past the log end")
         } else if self.applied < before.applied {
-            Some("the applied index falls")
+            Some("the applied index decreased")
         } else if self.applied > self.last && !waits_for_log {
-            Some("the applied index passes the log")
+            Some("the applied index is past the log end")
         } else {
             None
         }
@@ -56,10 +56,10 @@ mod tests {
     fn no_index_may_fall_or_pass_the_log() {
         for (after, expected) in [
             (indexes(5, 5, 5), None),
-            (indexes(3, 4, 9), Some("the commit index falls")),
-            (indexes(3, 5, 4), Some("the commit index passes the log")),
-            (indexes(2, 5, 9), Some("the applied index falls")),
-            (indexes(10, 9, 9), Some("the applied index passes the log")),
+            (indexes(3, 4, 9), Some("the commit index decreased")),
+            (indexes(3, 5, 4), Some("the commit index is past the log end")),
+            (indexes(2, 5, 9), Some("the applied index decreased")),
+            (indexes(10, 9, 9), Some("the applied index is past the log end")),
         ] {
             assert_eq!(after.violation(indexes(3, 5, 9)), expected);
         }
@@ -69,6 +69,6 @@ mod tests {
     fn a_state_that_starts_after_the_log_must_wait_for_the_log() {
         let before = indexes(12, 5, 9);
         assert_eq!(indexes(12, 6, 10).violation(before), None);
-        assert_eq!(indexes(13, 6, 10).violation(before), Some("the applied index passes the log"));
+        assert_eq!(indexes(13, 6, 10).violation(before), Some("the applied index is past the log end"));
     }
 }

@@ -1,4 +1,4 @@
-//! The inputs of `Raft`: messages, reads, the time, and reports of the stores and the transport.
+//! Inputs to `Raft`: messages, reads, timer ticks, and storage and transport events.
 
 use crate::block::Block;
 use crate::raft::message::{Message, ReadProof};
@@ -6,8 +6,7 @@ use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer, TransferId};
 use crate::storage::ReadFailure;
 use crate::types::{ClusterId, LogIndex, NodeId, WriteId};
 
-/// Identifies a proposal, a read or a transfer of leadership. The caller chooses the number, and the outcome
-/// of the request contains the same number.
+/// Identifies a proposal, read or leadership transfer. The caller chooses the number, which is returned with the outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
@@ -18,7 +17,7 @@ pub enum Input {
     Tick,
     /// A message from a peer.
     Message {
-        /// The sender of the message. The transport knows the sender from the handshake of the connection.
+        /// The sender, as identified by the connection handshake.
         from: NodeId,
         /// The message.
         message: Message,
@@ -30,8 +29,7 @@ pub enum Input {
         /// How the leader proves that it still leads.
         proof: ReadProof,
     },
-    /// A peer has connected to this node, and the value is the id of the peer's cluster. If this node belongs
-    /// to no cluster yet, it joins that cluster.
+    /// A peer from the given cluster has connected. If this node has no cluster id yet, it joins that cluster.
     Greeted(ClusterId),
     /// This write and all writes before it are durable.
     Durable(WriteId),
@@ -47,18 +45,18 @@ pub enum Input {
     },
     /// The state machine has applied all entries through this index.
     Applied(LogIndex),
-    /// Messages to this peer may have been lost, because a connection has failed. A leader steps down if these reports
-    /// continue for 5 s without replication progress, for so many peers that no entry can commit.
+    /// A connection failed, so messages to this peer may have been lost. A leader steps down if repeated failures stall
+    /// replication for 5 s and the remaining peers are too few to commit.
     Unreachable(NodeId),
-    /// The process of this peer seems to have ended, see
+    /// This peer's process appears to have exited, see
     /// [`TransportEvent::Gone`](crate::transport::TransportEvent::Gone).
     Gone(NodeId),
     /// The snapshot store has published (durably stored) a snapshot of this node's own state.
     SnapshotCreated(SnapshotMeta),
-    /// Reports whether so many entries follow the newest snapshot that a peer should get a new one instead.
-    /// The initial value is `false`. While the value is `true`, a leader can append a
-    /// [`SnapshotRequest`](crate::block::EntryKind::SnapshotRequest), and let peers wait for that snapshot.
-    /// So the caller must take a snapshot at that entry, and must report `false` if the snapshot fails.
+    /// Reports whether the latest snapshot is so far behind the log that a fresh one should be sent to peers. Initially
+    /// `false`. While it is `true`, a leader may append a [`SnapshotRequest`](crate::block::EntryKind::SnapshotRequest)
+    /// and make peers wait for the result. The caller must therefore take a snapshot at that entry, and report `false` if
+    /// that fails.
     SnapshotOutdated(bool),
     /// A leader offers a snapshot. [`Effect::AcceptSnapshot`](crate::Effect::AcceptSnapshot) or
     /// [`Effect::RefuseSnapshot`](crate::Effect::RefuseSnapshot) answers it.
@@ -78,8 +76,8 @@ pub enum Input {
         /// file as its newest snapshot until `Raft` asks the store to publish it.
         complete: bool,
     },
-    /// The store has made a received snapshot its newest one. `None` means that the store has failed to do
-    /// so, and that the earlier snapshots are unchanged.
+    /// The store has published a received snapshot as its latest. `None` means that publishing failed and the existing
+    /// snapshots are unchanged.
     SnapshotPublished(Option<SnapshotInfo>),
     /// The transfer of a snapshot to a peer has ended, or could not start.
     SnapshotSent {

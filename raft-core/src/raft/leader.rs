@@ -99,9 +99,9 @@ impl Leader {
         leader
     }
 
-    /// Ends the leadership of this node, and refuses the reads that still wait. Proposals that still have no
-    /// outcome after one election timeout fail with `Unknown`, see `Raft::outcomes_expire_at`. A node
-    /// with a slow disk also waits for the sync that is under way, and for the next one.
+    /// Gives up leadership and fails all pending reads. Proposals still unresolved after one election timeout fail with
+    /// `Unknown`, see `Raft::outcomes_expire_at`. On a slow disk, that deadline is extended to cover the current fsync
+    /// and the next.
     pub(super) fn step_down(self, server: &mut Server) {
         let syncs = if server.transfers.was_slow(server.now) { 2 } else { 0 };
         let wait = server.options.election_timeout + self.latency.last * syncs;
@@ -119,8 +119,8 @@ impl Leader {
         server: &mut Server,
         entries: BlockBuilder,
     ) -> Result<EntryId, ProposeError> {
-        // A leadership transfer blocks proposals only once the successor has answered that it can lead, which
-        // sets `expires_at`. So an unreachable successor does not block proposals.
+        // A leadership transfer blocks proposals only after the successor confirms that it can lead (which sets
+        // `expires_at`), so an unreachable successor does not block them.
         if let Some(Transfer { to, expires_at: Some(_), .. }) = self.transfer {
             return Err(ProposeError::Transferring { to });
         }
@@ -203,8 +203,8 @@ impl Leader {
         }
     }
 
-    /// The highest `x` such that a quorum of voters has a value (for example a match index) of at least `x`.
-    /// `own` is the value of this node, and `of` returns the value of another voter.
+    /// The highest value (a match index, for example) that a quorum of voters has reached. `own` is this node's value,
+    /// and `of` extracts a peer's.
     fn reached<T: Ord + Copy + Default>(&self, server: &Server, own: T, of: impl Fn(&Progress) -> T) -> T {
         let value = |voter: NodeId| match self.progress.get(voter) {
             Some(progress) => of(progress),
@@ -258,8 +258,8 @@ impl Leader {
     /// `[Ongaro §6.2]`: "a leader in Raft steps down if an election timeout elapses without a successful
     /// round of heartbeats to a majority of its cluster".
     ///
-    /// Before it steps down, the leader sends one more round of heartbeats. The quorum may only seem lost,
-    /// because the leader's process was suspended and has not read the last answers yet.
+    /// The leader sends one more round of heartbeats first, in case its own process was suspended and has simply not read
+    /// the latest responses yet.
     fn has_lost_its_quorum(&mut self, server: &Server) -> bool {
         let next_heartbeat = server.now + server.options.heartbeat_interval;
         let heard_at = self.reached(server, server.now, |progress| progress.heard_at);
@@ -326,8 +326,8 @@ impl Leader {
         self.note_readiness(server, from, &response);
     }
 
-    /// Records an answer of the current term, which shows that the peer still follows this leader. `read_seq`
-    /// is the value that the peer has echoed from the leader's message.
+    /// Records a response in the current term, which shows that the peer still follows this leader. `read_seq` is the
+    /// value that the peer echoed.
     fn heard_from(&mut self, server: &Server, from: NodeId, read_seq: u64) {
         let Some(progress) = self.progress.get_mut(from) else { return };
         if !progress.is_heard(server) {

@@ -1,5 +1,5 @@
-//! The part of the log that `Raft` keeps in memory: the terms of all entries, the newest entries, their
-//! sizes, pending writes, and damage.
+//! The log state that `Raft` keeps in memory: entry terms and sizes, recent entries, pending writes, and known
+//! corruption.
 
 pub(crate) mod cache;
 pub(crate) mod damage;

@@ -35,7 +35,7 @@ pub enum Message {
     ReadIndex(ReadIndex),
     /// Answers [`ReadIndex`].
     ReadIndexResponse(ReadIndexResponse),
-    /// A node that knows no leader asks for an intact copy of a damaged entry.
+    /// A node with no known leader requests an intact copy of a corrupt entry.
     Repair(Repair),
     /// Answers [`Repair`].
     RepairResponse(RepairResponse),
@@ -154,8 +154,7 @@ pub struct AppendEntriesResponse {
     pub term: Term,
     /// Whether the logs of the follower and the leader match, and through which entry.
     pub outcome: AppendOutcome,
-    /// The first entry that the follower may have stored, but that is damaged or lost. The leader sends the
-    /// follower this entry and the ones after it again.
+    /// The follower's first corrupt or possibly lost entry. The leader resends entries from this index.
     pub hole: Option<LogIndex>,
     /// The `read_seq` of the newest request that this response answers, or 0 if the response is unsolicited.
     pub read_seq: u64,
@@ -217,9 +216,9 @@ pub struct HeartbeatResponse {
     pub term: Term,
     /// The `read_seq` of the heartbeat. 0 if the heartbeat was of an earlier term.
     pub read_seq: u64,
-    /// The `sent_at` of the heartbeat minus a thousandth of the follower's election timeout, or 0. By echoing the
-    /// time, the follower promises to vote for no other candidate for that timeout. The leader's lease relies on this
-    /// promise, and the difference to `answers` tells its length.
+    /// The heartbeat's `sent_at`, backdated by 1/1000 of the follower's election timeout, or 0. By echoing the time, the
+    /// follower promises not to vote for another candidate for that timeout. The leader's lease relies on this promise,
+    /// whose duration the leader derives from `answers - sent_at`.
     pub sent_at: Time,
     /// The send time of the heartbeat that this response answers. Unlike `sent_at`, this field implies no
     /// promise about votes, so the follower sets it even if leases are disabled. The leader calculates the
@@ -239,17 +238,17 @@ pub struct HeartbeatResponse {
 }
 
 impl HeartbeatResponse {
-    /// The message has no field for the promise's duration, so `sent_at` is backdated by that duration divided by this
-    /// number. An earlier time is safe for leaders that do not decode it.
+    /// The message has no field for the promise's duration, so it is encoded by backdating `sent_at` by `duration /
+    /// BACKDATING`. An earlier time is also safe for leaders that do not know this encoding.
     const BACKDATING: u32 = 1000;
 
-    /// Returns the `sent_at` with which a follower promises `length`.
+    /// Backdates `sent_at` to encode a promise of duration `length`.
     pub(crate) fn promise(sent_at: Time, length: Duration) -> Time {
         sent_at - length / Self::BACKDATING
     }
 
-    /// Returns the start of a promise of `expected` that ends no later than this one. Earlier releases state no
-    /// length, and require the same election timeout on all members.
+    /// The promise's start time, moved back if necessary so that the leader can treat it as lasting `expected`. Older
+    /// releases encode no duration and require the same election timeout on all members.
     pub(crate) fn promised_at(&self, expected: Duration) -> Time {
         let length = self.answers.saturating_since(self.sent_at) * Self::BACKDATING;
         if self.sent_at == Time::ZERO || length.is_zero() {

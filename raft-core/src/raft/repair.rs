@@ -1,8 +1,8 @@
 //! Repairs damaged entries while the cluster has no leader.
 //!
-//! Normally the leader sends damaged entries again. But a node with a damaged entry does not campaign, and it refuses
-//! its vote to a node with a shorter log. If all of the longest logs are damaged, no node can win. So a node that
-//! knows no leader asks the other members for their copies.
+//! Normally the leader resends corrupt entries. However, a node with a corrupt entry neither campaigns nor votes for a
+//! node with a shorter log, so if all the longest logs are corrupt, no leader can be elected. To break this deadlock, a
+//! node with no known leader asks the other members for their copies.
 //!
 //! Invariant (same-entry): a copy replaces only an entry with the same index and term. Such entries are equal in all
 //! logs, whether they are committed or not. `[Raft §5.3, Log Matching]` So a repair does not change the meaning of a
@@ -29,7 +29,7 @@ impl Raft {
                 return server.halt(halt);
             }
         }
-        // Several members answer each request. Only the first answer causes the next request.
+        // Several members respond to each request. Only the first response triggers the next request.
         if server.next_to_repair() != Some(wanted) {
             server.request_repair();
         }
@@ -48,7 +48,7 @@ impl Server {
         }
     }
 
-    /// Asks a `candidate` that this node does not know. The damaged entry may be the configuration that lists it.
+    /// Requests a repair from an unknown `candidate`, since the corrupt entry may be the configuration that added it.
     pub(super) fn request_repair_from_stranger(&mut self, candidate: NodeId) {
         let is_stranger = self.configuration().is_none_or(|members| members.member(candidate).is_none());
         if let Some(entry) = self.next_to_repair().filter(|_| is_stranger) {
@@ -56,7 +56,7 @@ impl Server {
         }
     }
 
-    /// The first damaged entry that no pending write replaces. Entries cannot replace a lost snapshot.
+    /// The first corrupt entry with no repair pending. `None` if the snapshot is lost, which entries cannot fix.
     fn next_to_repair(&self) -> Option<EntryId> {
         let index = self.damage.open_hole(LogIndex::ZERO).filter(|_| self.lost_snapshot().is_none())?;
         Some(EntryId::new(self.terms.term_at(index)?, index))
@@ -71,8 +71,8 @@ impl Server {
         }
     }
 
-    /// Sends the entries that were read for `peer`. The node does not record damage that the read has found,
-    /// because a leader may have replaced the entry since the read began.
+    /// Sends the entries read for `peer`. Corruption found by this read is not recorded, because a leader may have
+    /// replaced the entry in the meantime.
     pub(super) fn on_repair_read(
         &mut self,
         peer: NodeId,

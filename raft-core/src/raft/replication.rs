@@ -36,10 +36,9 @@ impl Raft {
             self.server.refuse_earlier_term(from);
         } else if let Some((server, follower)) = self.follow(from, term) {
             follower.follow_leader_commit(server, leader_commit);
-            // In two cases, a heartbeat also triggers an `AppendEntriesResponse`. First, `matched` is before
-            // the leader's commit index, for example 0 after a restart. The response makes the leader check
-            // again how far the logs match. Second, the log is damaged. The response reports the damage
-            // again, in case the previous report was lost.
+            // Also send an `AppendEntriesResponse` if `matched` is behind the leader's commit index (it is 0 after a
+            // restart), so that the leader rechecks how far the logs match. Do the same if the log is corrupt, in case
+            // the previous report was lost.
             if follower.matched < leader_commit || server.first_hole().is_some() {
                 follower.answer_soon();
             }
@@ -47,8 +46,8 @@ impl Raft {
         }
     }
 
-    /// A follower reports a full disk to its leader at once. The writes of one heartbeat interval could
-    /// otherwise use up the space that the next snapshot needs.
+    /// A follower reports a full disk to its leader immediately. Otherwise, writes before the next heartbeat could use up
+    /// the space needed for the next snapshot.
     pub(super) fn on_disk_full(&mut self, is_full: bool) {
         let was_full = std::mem::replace(&mut self.server.disk_is_full, is_full);
         if !is_full {

@@ -61,10 +61,10 @@ pub(super) struct Server {
     /// The highest index that is known to be committed. It never decreases.
     pub(super) commit_index: LogIndex,
     pub(super) applying: Applying,
-    /// Reads of the log that have not ended yet: the id of each, and its purpose.
+    /// The purpose of each pending log read, by id.
     pub(super) fetches: BTreeMap<u64, Fetch>,
     pub(super) next_fetch: u64,
-    /// The id of the next request for a read index that this node sends to its leader.
+    /// The id for this node's next `ReadIndex` request.
     pub(super) next_request: u64,
     /// Whether the disk of the log is full or nearly full.
     pub(super) disk_is_full: bool,
@@ -153,13 +153,13 @@ impl Server {
         self.configuration().is_some_and(|configuration| configuration.quorum().contains(self.id))
     }
 
-    /// Restarts the election timer with one to two election timeouts, so that a split vote is not repeated.
+    /// Restarts the election timer with a random delay of one to two timeouts, to avoid repeated split votes.
     pub(super) fn restart_election_timer(&mut self) {
         self.start_election_timer(self.options.election_timeout);
     }
 
-    /// Restarts the election timer after a message from the leader. The timer expires soon after the voters
-    /// stop refusing votes. If several followers then campaign at once, `Raft::yields_to` selects one.
+    /// Restarts the election timer after a message from the leader. It expires shortly after the voters become willing to
+    /// vote again. If several followers then campaign at once, `Raft::yields_to` breaks the tie.
     pub(super) fn await_next_heartbeat(&mut self) {
         self.start_election_timer(self.follower_spread());
     }
@@ -173,13 +173,13 @@ impl Server {
         self.election_timer = ElectionTimer::started(start, spread, &self.options, &mut self.rng);
     }
 
-    /// How much later than others this node campaigns, so that a node with a better disk or network can win first.
-    /// The node must still campaign, because it may have the only electable log.
+    /// Extra delay before campaigning, so that a node with a better disk or network can win first. This node must still
+    /// campaign eventually, because it may have the only electable log.
     pub(super) fn campaign_delay(&self) -> Duration {
         if self.disk_is_full || self.failed_to_replicate() {
             self.options.election_timeout * 2
         } else if self.transfers.was_slow(self.now) || self.disk_is_slow() {
-            // Within this time, the other followers have sent their requests and repeated them once.
+            // Long enough for the other followers to send their vote requests and retry once.
             self.follower_spread() + self.options.heartbeat_interval
         } else {
             Duration::ZERO
@@ -196,7 +196,7 @@ impl Server {
         self.writes.durable_hard_state() == self.hard_state
     }
 
-    /// The first entry that the node may have stored, but that is damaged or lost.
+    /// The first corrupt or possibly lost entry.
     pub(super) fn first_hole(&self) -> Option<LogIndex> {
         self.damage.first_hole(self.terms.last())
     }
@@ -214,7 +214,7 @@ impl Server {
         self.disk_lags(self.options.election_timeout)
     }
 
-    /// Whether the last write, or the pending one, has taken a heartbeat interval.
+    /// Whether the last or current write has taken at least a heartbeat interval.
     fn disk_is_slow(&self) -> bool {
         let limit = self.options.heartbeat_interval;
         self.writes.last_duration() >= limit || self.disk_lags(limit)

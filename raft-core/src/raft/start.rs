@@ -115,12 +115,12 @@ impl Raft {
         Ok(Self { server, role: Role::Follower(Follower::new(None)) })
     }
 
-    /// Passes only the entries after `applied` to the state machine, whose state has survived the restart. Call it before
-    /// the first step. The commit index stays as it is, so the state can be ahead of it until a leader reports it.
+    /// Resumes applying after `applied`, for a state machine that persists across restarts. Call before the first step.
+    /// The commit index is unchanged, so it may trail `applied` until this node hears from a leader.
     pub(crate) fn resume_after(&mut self, applied: EntryId) -> Result<(), StartError> {
         let is_before_damage = self.server.first_hole().is_none_or(|hole| applied.index < hole);
         let Server { terms, damage, applying, .. } = &mut self.server;
-        // A damaged log can have lost the entry, and gets it again from a peer.
+        // A corrupt log may be missing `applied`. That is not an error, because a peer will resend the entry.
         let is_inside = (terms.base().index..=terms.last().index).contains(&applied.index);
         let is_intact_there = damage.is_whole(terms.last()) || is_before_damage && is_inside;
         if is_intact_there && !terms.contains(applied) {
@@ -130,7 +130,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Lets a peer with an empty log get the newest snapshot instead of the entries that it covers.
+    /// Bootstraps peers that have an empty log from the latest snapshot, instead of replaying the log to them.
     pub(crate) const fn start_peers_from_snapshot(&mut self) {
         self.server.starts_peers_from_snapshot = true;
     }
@@ -171,18 +171,17 @@ impl Raft {
 }
 
 impl Server {
-    /// Whether a former leader may still hold a lease, although this node is now the only voter. That is
-    /// possible if the former leader has removed itself from the voters. If the cluster still has its first
-    /// configuration (index 1), no other node has ever been a voter, so no such leader exists. Nor does one
-    /// exist in a cluster without leases. The node relies on its own option for that only if it has campaigned in
-    /// its current term, because the options of the members differ while an operator changes them.
+    /// Whether a former leader that removed itself may still hold a lease, although this node is now the only voter. That
+    /// is impossible if the cluster still has its first configuration (index 1) or does not use leases. Members can
+    /// disagree on the lease option while an operator is changing it, so the node trusts its own setting only if it
+    /// campaigned in the current term.
     fn may_have_followed(&self) -> bool {
         let has_no_leases = self.options.lease.is_none() && self.hard_state.voted_for == Some(self.id);
         self.now < self.refuses_votes_until && self.history.latest_index() > LogIndex(1) && !has_no_leases
     }
 }
 
-/// Returns the configuration of the snapshot, followed by the later ones of the log.
+/// Returns the snapshot's configuration, followed by any later configurations in the log.
 fn configuration_history(
     snapshot: &SnapshotMeta,
     in_log: Vec<(LogIndex, Configuration)>,

@@ -10,7 +10,7 @@ use crate::raft::server::transfers::AutomaticTransfer;
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId};
 
-/// The status of a node at one moment.
+/// A point-in-time view of a node's status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
@@ -37,20 +37,20 @@ pub struct Status {
     pub snapshot: EntryId,
     /// Whether the node is receiving the chunks of a snapshot from a leader.
     pub is_receiving_snapshot: bool,
-    /// The first entry that the node may have stored, but that is damaged or lost. Until the node has this
-    /// entry again, it does not campaign, and acknowledges and applies only earlier entries.
+    /// The first corrupt or possibly lost entry. Until it is repaired, the node does not campaign, and acknowledges and
+    /// applies only earlier entries.
     pub first_hole: Option<LogIndex>,
     /// False if the node must never vote again, because it has lost log entries and does not know which ones.
     /// Replace such a node by a new one.
     pub may_vote: bool,
-    /// Whether the disk is full or nearly full. A node with such a disk campaigns later than other nodes. A
-    /// leader with such a disk transfers leadership to a voter that has free space.
+    /// Whether the disk is full or nearly full. If so, the node delays campaigning or, as leader, transfers leadership to
+    /// a voter with free space.
     pub disk_is_full: bool,
-    /// Whether the disk hangs: it has completed no write for an election timeout, although one was pending. A
-    /// node with such a disk does not campaign. A leader with such a disk transfers leadership.
+    /// Whether the disk has had writes pending for an election timeout without completing any. If so, the node does not
+    /// campaign or, as leader, transfers leadership.
     pub disk_hangs: bool,
-    /// Whether the node has stepped down because its connections kept failing, and has no entry of a later term yet.
-    /// Such a node campaigns later than other nodes.
+    /// Whether the node stepped down because its connections kept failing, and has no entry from a later term yet. If so,
+    /// it delays campaigning.
     pub failed_to_replicate: bool,
     #[doc(hidden)]
     #[deprecated(note = "use `disk_is_full || disk_hangs`")]
@@ -81,7 +81,7 @@ pub struct PeerStatus {
     /// The replication state: `probe` (the leader searches for the last entry that both logs share),
     /// `replicate` or `snapshot`.
     pub state: &'static str,
-    /// Whether the leader is sending a snapshot to the peer, or the peer answers and is installing one.
+    /// Whether a snapshot is being sent to the peer, or the peer is reachable and installing one.
     pub is_getting_snapshot: bool,
     /// Whether the peer lacks entries that it has acknowledged, see
     /// [`Effect::PeerLostEntries`](crate::Effect::PeerLostEntries). The leader sends these entries again.
@@ -95,8 +95,8 @@ pub struct PeerStatus {
     pub was_heard: bool,
     /// The round-trip time of the last heartbeat that the peer has answered.
     pub round_trip: Option<Duration>,
-    /// For how long connections have kept failing since the peer's match index advanced: zero until the third
-    /// failure. `None` without a recent failure, or if the peer is silent or its disk hangs.
+    /// How long connections have been failing since the peer's match index last advanced. Zero until the third failure.
+    /// `None` if there was no recent failure, the peer is unresponsive, or its disk hangs.
     pub connection_fails_for: Option<Duration>,
 }
 
@@ -104,10 +104,9 @@ impl Raft {
     /// The time at which a former leader reports the outcomes of its waiting proposals as unknown. `None` if
     /// the node leads, or has not led since it started.
     ///
-    /// A leader that steps down for lack of a quorum reports the outcomes as unknown at once, because a
-    /// partition can last for hours. A leader that steps down for another reason waits for one election
-    /// timeout, because it usually learns the outcomes from the next leader. If it has left because of a
-    /// slow disk, it also waits for the time of two writes.
+    /// A leader that lost its quorum does so immediately, because a partition can last for hours. Otherwise it waits one
+    /// election timeout, because it usually learns the outcomes from the next leader. If it stepped down because of a
+    /// slow disk, the wait is extended by twice its write latency.
     #[must_use]
     pub const fn outcomes_expire_at(&self) -> Option<Time> {
         self.server.outcomes_expire_at
@@ -120,7 +119,7 @@ impl Raft {
         leader.transfer.map(|transfer| transfer.to)
     }
 
-    /// The last transfer of leadership that this node has started without a request, since the node started.
+    /// This node's most recent automatic leadership transfer since startup.
     #[must_use]
     pub const fn last_automatic_transfer(&self) -> Option<AutomaticTransfer> {
         self.server.transfers.automatic

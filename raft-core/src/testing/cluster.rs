@@ -112,7 +112,7 @@ pub struct Tally {
     pub crashes: u64,
     /// The number of committed entries.
     pub committed: u64,
-    /// The number of successful proposals of clients.
+    /// The number of successful client proposals.
     pub acknowledged: u64,
     /// The number of successful linearizable reads.
     pub reads: u64,
@@ -126,11 +126,11 @@ pub struct Tally {
     pub trace_hash: u64,
 }
 
-/// The messages, snapshot offers and answers that actions have produced. The caller must deliver them.
+/// Messages, snapshot offers and responses produced by actions, for the caller to deliver.
 #[derive(Default)]
 pub(super) struct Output {
     pub(super) sent: Vec<Sent>,
-    /// The node indexes of the sender and the receiver of each snapshot transfer that has started.
+    /// The (sender, receiver) node indexes of each newly started snapshot transfer.
     pub(super) offered: Vec<(usize, usize)>,
     pub(super) ended: Vec<(Ticket, Answer)>,
 }
@@ -215,13 +215,12 @@ impl Cluster {
         leaders.any(|raft| raft.configuration().is_none_or(|members| !members.quorum().contains(raft.id())))
     }
 
-    /// The learners that become voters when they have caught up. The list covers the newest committed
-    /// configuration, and every later one that can still be committed.
+    /// The `Promotable` learners in the latest committed configuration, or in any later one that could still commit.
     pub(super) fn promotable(&self) -> Vec<usize> {
         promotable(self.checker.possible_configurations().flat_map(|members| members.members()))
     }
 
-    /// The learners of the newest committed configuration that become voters when they have caught up.
+    /// The `Promotable` learners in the latest committed configuration.
     pub(super) fn awaiting_promotion(&self) -> Vec<usize> {
         promotable(self.checker.agreed().into_iter().flat_map(|members| members.members()))
     }

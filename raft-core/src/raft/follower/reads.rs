@@ -1,13 +1,13 @@
 //! Reads that a follower has forwarded to its leader. The leader returns a read index, and the follower then
 //! serves the reads itself. `[Ongaro §6.4]`
 //!
-//! One request covers all reads of a batch, and never a read that begins later: the leader's invariant
-//! `request-confirms-own-reads` depends on that. If a request or its answer is lost, the follower refuses the
-//! reads after an election timeout, and their callers can retry.
+//! One request covers all reads in a batch but never a later read, as the leader's invariant `request-confirms-own-reads`
+//! requires. If the request or its response is lost, the reads fail after an election timeout and their callers can
+//! retry.
 //!
-//! Invariant (request-once): a node never uses the id of a request twice, not even after a restart. Otherwise
-//! the late answer to an old request could give newer reads an outdated read index. These reads would miss
-//! entries that were committed between the two requests. The first id after each start is random.
+//! Invariant (request-once): a node never reuses a request id, even after a restart. Otherwise a delayed response to an
+//! old request could give newer reads a stale read index, and they would miss entries committed between the two requests.
+//! The first id after startup is random.
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -31,7 +31,7 @@ pub(in crate::raft) struct Forwarded {
     gathered: Vec<Ticket>,
     /// How the leader must prove its leadership for the reads in `gathered`: by a quorum or by its lease.
     proof: ReadProof,
-    /// The requests without an answer, oldest first.
+    /// Requests awaiting a response, oldest first.
     sent: VecDeque<Sent>,
     /// The number of reads in `sent`.
     sent_reads: usize,
@@ -45,7 +45,7 @@ struct Sent {
 }
 
 impl Forwarded {
-    /// The number of reads that wait for the leader.
+    /// The number of reads waiting for the leader.
     pub(in crate::raft) fn len(&self) -> usize {
         self.gathered.len() + self.sent_reads
     }
@@ -79,7 +79,7 @@ impl Forwarded {
         tickets
     }
 
-    /// When the oldest request without an answer was sent.
+    /// When the oldest outstanding request was sent.
     pub(in crate::raft) fn oldest(&self) -> Option<Time> {
         self.sent.front().map(|sent| sent.at)
     }

@@ -11,16 +11,16 @@ use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::NodeId;
 
-/// Fewer failures can be a coincidence during one slow transfer.
+/// Minimum failure count. Fewer could happen by chance during one slow transfer.
 const MIN_FAILURES: u32 = 3;
 
-/// Reports within this time describe one failure, for example of several connections.
+/// Reports within this window count as one failure, as when several connections drop together.
 const SAME_FAILURE: Duration = Duration::from_secs(1);
 
-/// A connection that has held for this long works. Transports detect a dead one sooner.
+/// A connection is considered healthy after this long without a failure. Transports detect dead connections sooner.
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
-/// The connection failures since a peer's match index advanced.
+/// Connection failures since the peer's match index last advanced.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct ConnectionFailures {
     first: Time,
@@ -29,7 +29,7 @@ pub(in crate::raft) struct ConnectionFailures {
 }
 
 impl ConnectionFailures {
-    /// For how long the connection has kept failing.
+    /// How long the connection has been failing.
     pub(in crate::raft) fn duration(self) -> Duration {
         if self.count < MIN_FAILURES { Duration::ZERO } else { self.last.saturating_since(self.first) }
     }
@@ -53,7 +53,8 @@ impl Leader {
         }
     }
 
-    /// Forgets old failures, and those of peers that are silent or whose disks hang, where no leader would do better.
+    /// Clears old failures. Also clears them if the peer is unresponsive or its disk hangs, since a new leader would not
+    /// help.
     pub(super) fn excuse_connection_failures(&mut self, server: &Server) {
         for (_, peer) in self.progress.iter_mut() {
             let has_recovered =

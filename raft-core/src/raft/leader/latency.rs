@@ -1,10 +1,9 @@
 //! Detects a slow leader disk by comparing its write latency with the peers', so that leadership can move to a faster
 //! node.
 //!
-//! A leader answers a proposal only when the entry is durable on its own disk, so a slow disk of the leader
-//! delays every write. The leader measures the *latency* of each member: the time from the append of an entry
-//! until the leader knows that the entry is durable on that member. The latency of a peer includes the network,
-//! so the comparison favours the leader. An idle leader measures nothing.
+//! A leader responds to a proposal only once the entry is durable locally, so a slow leader disk delays every write. A
+//! member's *latency* is the time from appending an entry until the leader knows that it is durable on that member. Peer
+//! latencies include network time, so the comparison favours the leader. An idle leader measures nothing.
 
 use std::time::Duration;
 
@@ -15,24 +14,24 @@ use crate::raft::server::transfers::{MAX_PATIENCE, TransferCause};
 use crate::time::Time;
 use crate::types::LogIndex;
 
-/// A latency is *much longer* than another if it exceeds `FACTOR` times the other by at least `MARGIN`. The
-/// factor exceeds 2, because a write can wait for one earlier sync even if all disks are equal.
+/// Latency `a` is *much longer* than `b` if `a >= b * FACTOR + MARGIN`. The factor must exceed 2, because even with
+/// identical disks a write can queue behind one earlier fsync.
 const FACTOR: u32 = 4;
 const MARGIN: Duration = Duration::from_millis(20);
 
 /// The minimum number of slow writes before a leadership transfer.
 const NEEDED_WINS: u8 = 4;
 
-/// The weight of the time in which the leader keeps up with a peer, see [`Advantage`].
+/// How many times faster an [`Advantage`] shrinks than it grows.
 const PENALTY: u32 = 3;
 
-/// The longest idle gap that a comparison covers. After that, its result is stale.
+/// Maximum idle time credited to one comparison. Older results are stale.
 const MAX_GAP: Duration = Duration::from_secs(1);
 
 /// After its disk has hung for this many election timeouts, a leader also accepts a slow successor.
 const MAX_HANG: u32 = 8;
 
-/// After frequent transfers, a leader tolerates a hang of this many election timeouts.
+/// How many election timeouts of disk hang a leader tolerates if recent transfers were frequent.
 const TOLERATED_HANG: u32 = 4;
 
 pub(super) fn is_much_longer(latency: Duration, other: Duration) -> bool {
@@ -51,8 +50,8 @@ pub(in crate::raft) struct Latency {
 impl Latency {
     pub(super) const UNKNOWN: Self = Self { pending: None, last: Duration::ZERO };
 
-    /// Ends the measurement if its entry is `durable`, and returns whether it has ended. Starts the next
-    /// measurement with the entry that the leader has just `appended`.
+    /// Completes the pending measurement if its entry is now durable, and returns true if so. If no measurement remains
+    /// pending, starts timing the entry `appended`.
     fn update(&mut self, now: Time, durable: LogIndex, appended: Option<LogIndex>) -> bool {
         let ended = self.pending.take_if(|(index, _)| *index <= durable);
         if let Some((_, began)) = ended {
@@ -68,15 +67,15 @@ impl Latency {
     }
 }
 
-/// For how long a peer has been much faster than the leader.
+/// How long a peer has been much faster than the leader.
 ///
-/// Each measurement of the leader's own disk is one comparison, which stands for the time since the one before. The peer
-/// gains that time if the leader's latency is much longer than its own, and otherwise loses `PENALTY` times as much. So
-/// the advantage survives a single slow write of the peer, and grows even if only every second write of the leader stalls.
+/// Latencies are compared whenever the leader finishes timing a local write. If the leader was much slower, the peer
+/// *wins* and is credited with the time since the last comparison. Otherwise it loses `PENALTY` times that much. The
+/// advantage thus survives one slow write on the peer, and grows even if only every other leader write stalls.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct Advantage {
     time: Duration,
-    /// The comparisons that the peer has won since `time` was zero.
+    /// Comparisons won since `time` was last zero.
     wins: u8,
     compared_at: Time,
     won_at: Time,
@@ -86,7 +85,7 @@ impl Advantage {
     pub(super) const NONE: Self =
         Self { time: Duration::ZERO, wins: 0, compared_at: Time::ZERO, won_at: Time::ZERO };
 
-    /// Records a comparison in which the leader has had the latency `own`.
+    /// Records one comparison. `own` is the leader's latency.
     fn record(&mut self, now: Time, own: Duration, has_won: bool) {
         let longest = if self.wins == 0 { own } else { own + MAX_GAP };
         let span = now.saturating_since(std::mem::replace(&mut self.compared_at, now)).min(longest);
@@ -114,7 +113,7 @@ impl Leader {
         for (_, peer) in self.progress.iter_mut() {
             peer.latency.update(now, peer.match_index, appended);
             if has_result {
-                // With the whole round trip, a distant peer would hide a slow disk.
+                // Subtract half the round trip, or network delay to a distant peer would mask a slow leader disk.
                 let latency = peer.latency.at(now);
                 let latency = latency - peer.round_trip.unwrap_or_default().min(latency) / 2;
                 peer.advantage.record(now, self.latency.last, is_much_longer(self.latency.last, latency));
@@ -122,8 +121,8 @@ impl Leader {
         }
     }
 
-    /// Returns the cause for a transfer if the peers that stay much faster form a quorum without this node.
-    /// With fewer fast peers, each commit would wait for a slow disk under any leader.
+    /// Returns `DiskIsSlow` if the consistently faster peers form a quorum without this node. With fewer fast peers,
+    /// commits would wait for a slow disk under any leader.
     pub(super) fn slow_disk(&self, server: &Server) -> Option<TransferCause> {
         let is_faster = |id| self.progress.get(id).is_some_and(|peer| peer.stays_faster(server));
         server.configuration()?.quorum().agrees(is_faster).then(|| {
@@ -133,15 +132,15 @@ impl Leader {
         })
     }
 
-    /// Restarts all comparisons. A transfer that fails is then not repeated at once.
+    /// Resets all comparisons, so that a failed transfer is not retried immediately.
     pub(super) fn forget_advantages(&mut self) {
         self.progress.iter_mut().for_each(|(_, peer)| peer.advantage = Advantage::NONE);
     }
 }
 
 impl Progress {
-    /// Whether the peer is a useful successor for a leader whose disk hangs. If each sync of each member takes
-    /// longer than an election timeout, all disks seem to hang at times, and no transfer helps.
+    /// Whether the leader's disk has hung long enough, relative to this peer's latency, to justify a transfer. If fsyncs
+    /// exceed an election timeout on every member, all disks appear to hang and a transfer would not help.
     pub(super) fn is_faster_than_hang(&self, server: &Server) -> bool {
         let hangs_for = server.writes.stalled_since().map(|since| server.now.saturating_since(since));
         let timeout = server.options.election_timeout;

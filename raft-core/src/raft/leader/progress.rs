@@ -1,5 +1,5 @@
-//! What a leader knows about each peer: how far the logs match, which entry to send next, and which messages
-//! have no answer yet. `replication.rs` updates this state, for example `next_index` in `on_conflict`.
+//! The leader's view of each peer: how far the logs match, which entry to send next, and which messages are in flight.
+//! `replication.rs` updates this state (for example, `on_conflict` sets `next_index`).
 //!
 //! Invariant (progress): only an acknowledgement of this term raises `match_index`. `match_index` decreases
 //! only if the peer turns out to lack an entry that it has acknowledged. `next_index` is after `match_index`,
@@ -68,13 +68,13 @@ pub(in crate::raft) struct Progress {
     /// The next entry to send (`nextIndex` of `[Raft Figure 2]`).
     pub(in crate::raft) next_index: LogIndex,
     pub(in crate::raft) state: ProgressState,
-    /// The time of the peer's last answer. Before the first answer, the time at which replication began.
+    /// When the peer last responded, or when replication began if it has not responded yet.
     pub(in crate::raft) heard_at: Time,
     /// The highest `read_seq` that the peer has echoed. Once a quorum has echoed a number, the leader can
     /// serve the reads that wait for that round of heartbeats.
     pub(in crate::raft) read_seq: u64,
-    /// The basis of the leader's lease: the peer has promised to vote for no other candidate for the leader's
-    /// election timeout after this time.
+    /// Start of the peer's promise not to vote for another candidate. The promise lasts for the leader's election timeout
+    /// and backs the leader's lease.
     pub(in crate::raft) promised_at: Time,
     /// The round-trip time of the last heartbeat that the peer has answered.
     pub(in crate::raft) round_trip: Option<Duration>,
@@ -105,8 +105,8 @@ pub(in crate::raft) struct Progress {
     pub(in crate::raft) knows_commit: bool,
     /// The last entry of the newest snapshot that a leader may have offered to the peer.
     pub(in crate::raft) offered: LogIndex,
-    /// Whether the peer has waited for a new snapshot since its match index last increased. Such a peer causes
-    /// no other request. Otherwise a peer that cannot install snapshots would cause repeated requests.
+    /// Whether the peer has already waited for a fresh snapshot since its match index last advanced. Prevents a peer that
+    /// cannot install snapshots from triggering one `SnapshotRequest` after another.
     pub(in crate::raft) has_caused_request: bool,
     /// The last entry of the newest snapshot that the peer has received. The peer may still be installing
     /// this snapshot.
@@ -119,8 +119,8 @@ pub(in crate::raft) struct Progress {
 
 /// One round in which a learner catches up. `[Ongaro §4.2.1]`
 ///
-/// The round ends when the learner has all entries that the leader had when the round began. If the round has
-/// taken at most one election timeout, the learner is fast enough to become a voter.
+/// A round ends when the learner has every entry that the leader had at its start. If that took at most one election
+/// timeout, the learner is fast enough to become a voter.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct CatchUp {
     /// The last entry of the leader's log when the round began.
@@ -134,8 +134,7 @@ pub(in crate::raft) enum ProgressState {
     /// The leader does not know the last entry that both logs share. It sends one message (a *probe*), and no
     /// further entries until the peer has acknowledged or refused that message.
     Probe(Probe),
-    /// The leader knows the last entry that both logs share. The leader sends messages without waiting for
-    /// answers, until the unanswered messages reach their limit (the *window*).
+    /// The last common entry is known. The leader pipelines messages up to the in-flight limit (the *window*).
     Replicate(Inflights),
     /// The leader sends a snapshot, because its log no longer contains the entries that the peer needs, or
     /// because the peer has lost its own snapshot. Entries follow once the peer has acknowledged the
@@ -154,11 +153,11 @@ pub(in crate::raft) enum ProgressState {
 pub(in crate::raft) struct Probe {
     /// When the leader sends the next probe if no response arrives. `None` if the leader may send now.
     pub(super) retry_at: Option<Time>,
-    /// The end of the messages that may still be in transit. If it is set, a probe is empty and asks for this entry.
+    /// The last entry that may still be in flight. If set, probes are empty and only check whether it has arrived.
     pub(super) sent_through: Option<LogIndex>,
-    /// Whether an empty probe has asked for `sent_through`. Until then, a refusal at that index is outdated.
+    /// Whether an empty probe was sent for `sent_through`. Until then, a rejection at that index is stale.
     pub(super) has_asked: bool,
-    /// For a peer with a corrupt entry, the new `read_seq` that the first probe carried.
+    /// The fresh `read_seq` sent with the first probe. Set only if the peer has a corrupt entry.
     pub(super) read_seq: Option<u64>,
 }
 
@@ -217,7 +216,7 @@ impl Progress {
         matches!(&self.state, ProgressState::Replicate(inflights) if inflights.sent.is_empty())
     }
 
-    /// Whether the peer receives entries, but does not know the current commit index.
+    /// Whether the peer is in `Replicate` but has not been sent the current commit index.
     pub(super) const fn lacks_commit(&self) -> bool {
         !self.knows_commit && matches!(self.state, ProgressState::Replicate(_))
     }
@@ -229,7 +228,7 @@ impl Progress {
         self.fetching = None;
     }
 
-    /// Pauses replication, and asks at `at` whether the entries in flight have arrived.
+    /// Pauses replication and schedules a probe for time `at`, to check whether the in-flight entries arrived.
     /// Enforces invariant `resend-on-proof`.
     pub(super) fn suspect_loss(&mut self, at: Time) {
         match &mut self.state {
@@ -252,12 +251,12 @@ impl Progress {
         }
     }
 
-    /// Whether a response that echoes `read_seq` is known to have left the peer before the current probe arrived.
+    /// Whether the echoed `read_seq` proves that the response was sent before the peer saw the current probe.
     pub(super) const fn predates_probe(&self, read_seq: u64) -> bool {
         matches!(self.state, ProgressState::Probe(Probe { read_seq: Some(first), .. }) if read_seq < first)
     }
 
-    /// Whether the leader has already acted on the cause of a refusal at `prev_index`.
+    /// Whether a rejection at `prev_index` reports a conflict that the leader has already handled.
     pub(super) fn is_stale_refusal(&self, prev_index: LogIndex) -> bool {
         match &self.state {
             ProgressState::Probe(probe) => {
@@ -289,8 +288,8 @@ impl Progress {
         }
     }
 
-    /// Ends the pause after failed snapshot transfers, so that the next heartbeat repeats the offer. The
-    /// leader calls this when a silent peer answers again, because the outage may have caused the failures.
+    /// Ends the backoff after failed snapshot transfers, so that the next heartbeat retries. Called when an unresponsive
+    /// peer comes back, because its outage may have caused the failures.
     pub(super) fn end_snapshot_backoff(&mut self, now: Time) {
         let has_failed = std::mem::take(&mut self.failed_snapshots) > 0;
         if let ProgressState::Snapshot { retry_at, .. } = &mut self.state

@@ -1,17 +1,16 @@
-//! The leader answers a read with a read index, after a quorum or its lease has proved that it still leads.
-//! `[Ongaro §6.4]` `rounds.rs` counts the answers of the quorum. A voter supports a lease with `promise` in
-//! `raft/follower.rs`, and with `hears_from_leader` in `raft/election.rs`.
+//! The leader returns a read index once a quorum or its lease confirms its leadership. `[Ongaro §6.4]` Quorum responses
+//! are counted in `rounds.rs`. The voter side of leases is `promise` in `raft/follower.rs` and `hears_from_leader` in
+//! `raft/election.rs`.
 //!
-//! Invariant (lease): when a quorum has answered a heartbeat, the leader holds a lease that starts at the
-//! heartbeat's send time. The voters of this quorum have promised to vote for no other candidate for one
-//! election timeout. The promise of a voter with a shorter timeout counts from a time that is earlier by the
-//! difference. The lease is shorter than this timeout by the allowed clock drift, so the lease expires
-//! before the promises do. When the leader sends `TimeoutNow` to transfer leadership, it disables lease reads
-//! for the rest of its term. `[Ongaro §6.4.1]`
+//! Invariant (lease): once a quorum acknowledges a heartbeat, the leader holds a lease starting at the heartbeat's send
+//! time. Those voters have promised not to vote for another candidate for one election timeout. If a voter's timeout is
+//! shorter than the leader's, its promise is backdated by the difference. The lease lasts one election timeout minus the
+//! allowed clock drift, so it expires before the promises do. After sending `TimeoutNow` to transfer leadership, the
+//! leader disables lease reads for the rest of its term. `[Ongaro §6.4.1]`
 //!
-//! Invariant (request-confirms-own-reads): a `ReadIndex` request of the current term proves that its sender was in
-//! this term after the reads of that request began. The sender therefore counts towards the quorum of these reads.
-//! The request may have been delayed, so it counts for no other read and for no lease. ADR 0042 has the argument.
+//! Invariant (request-confirms-own-reads): a `ReadIndex` request in the current term proves that its sender was still in
+//! this term after the forwarded reads began, so the sender counts towards their quorum. Because the request may have
+//! been delayed, it cannot confirm other reads or extend the lease. See ADR 0042.
 
 use crate::error::ReadError;
 use crate::raft::leader::Leader;

@@ -58,9 +58,8 @@ impl Leader {
         id
     }
 
-    /// Makes the leader replicate to all members of the configuration in effect. Until this configuration is
-    /// committed, the leader also replicates to the members that the configuration removes. The leader
-    /// replicates to no other nodes.
+    /// Sets the replication targets to exactly the members of the current configuration, plus any removed members whose
+    /// removal is not committed yet.
     pub(super) fn follow_configuration(&mut self, server: &Server) {
         let Some(configuration) = server.history.to_reach(server.commit_index) else { return };
         self.progress.retain(|id| configuration.member(id).is_some());

@@ -4,8 +4,8 @@
 //! The leader appends a [`SnapshotRequest`](EntryKind::SnapshotRequest), and all members take a snapshot at
 //! that entry. Their files are therefore identical, and a later leader can continue the transfer.
 //!
-//! Invariant (renewal-ends): a peer waits only for a snapshot that the leader can take without this peer.
-//! The quorum may need the peer to commit the request, and the leader may need the peer to repair its log.
+//! Invariant (renewal-ends): a peer waits for a snapshot only if the leader can take it without that peer's help.
+//! Otherwise they could deadlock, as the peer may be needed to commit the request or to repair the leader's log.
 
 use crate::block::EntryKind;
 use crate::raft::leader::Leader;
@@ -14,11 +14,11 @@ use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::LogIndex;
 
-/// A request for a snapshot, for which peers wait.
+/// A pending `SnapshotRequest` that peers are waiting for.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct Renewal {
     pub(in crate::raft) entry: LogIndex,
-    /// From this time on, peers wait only if the leader can apply the entry.
+    /// After this deadline, peers keep waiting only if the leader can apply `entry`.
     pub(in crate::raft) commit_by: Time,
 }
 
@@ -31,8 +31,8 @@ impl Renewal {
 }
 
 impl Leader {
-    /// Requests a snapshot if a peer needs one, and the newest one is outdated. Ends the wait for that
-    /// snapshot when it is published, or when waiting is no longer useful.
+    /// Requests a fresh snapshot if a peer needs one and the latest is outdated. Stops waiting once the new snapshot is
+    /// published or is no longer worth waiting for.
     pub(in crate::raft) fn renew_snapshot(&mut self, server: &mut Server) {
         if let Some(renewal) = self.renewal {
             self.renewal = (renewal.is_pending(server) && self.can_wait(server)).then_some(renewal);
@@ -48,13 +48,13 @@ impl Leader {
         }
     }
 
-    /// Whether the peer waits for the requested snapshot.
+    /// Whether the peer is waiting for the requested snapshot.
     pub(super) fn awaits_renewal(&self, server: &Server, peer: &Progress) -> bool {
         self.renewal.is_some() && prefers_new_snapshot(server, peer)
     }
 
-    /// The leader requests no snapshot while it sends one. The compaction after the new snapshot could remove
-    /// entries that the receiver needs.
+    /// Whether to request a fresh snapshot. Never true during a snapshot transfer, because the ensuing compaction could
+    /// remove entries that the receiver needs.
     fn should_request(&self, server: &Server) -> bool {
         let peers = || self.progress.iter().map(|(_, peer)| peer);
         peers().any(|peer| prefers_new_snapshot(server, peer) && !peer.has_caused_request)
@@ -75,7 +75,7 @@ impl Leader {
     }
 }
 
-/// Whether the peer needs a snapshot, can receive one, and probably has no part of one.
+/// Whether the peer needs a snapshot, can receive it, and probably has no partial download to resume.
 fn prefers_new_snapshot(server: &Server, peer: &Progress) -> bool {
     lacks_entries(server, peer)
         && peer.offered != server.snapshot.last.index
@@ -89,7 +89,7 @@ fn lacks_entries(server: &Server, peer: &Progress) -> bool {
     peer.next_index <= server.terms.base().index
 }
 
-/// Whether the peer receives or installs a snapshot. False during the pause after a failed transfer.
+/// Whether the peer is receiving or installing a snapshot. False during the backoff after a failed transfer.
 fn is_receiving(peer: &Progress) -> bool {
     let needs_snapshot = matches!(peer.state, ProgressState::Snapshot { .. });
     peer.is_in_transfer() || (needs_snapshot && peer.failed_snapshots == 0)

@@ -6,10 +6,10 @@
 //! the leader sends a snapshot. `[Raft §7]` Until it has found the last shared entry, the leader *probes*: it
 //! sends one AppendEntries at a time.
 //!
-//! Invariant (resend-on-proof): the leader resends entries only after the peer has reported that it lacks them.
-//! A timeout cannot tell a lost message from a slow one, and a copy would queue behind the original and delay all
-//! later messages. So the leader sends an empty AppendEntries that follows the last entry in flight. The peer
-//! refuses it only if an earlier message was lost or overtaken.
+//! Invariant (resend-on-proof): the leader resends entries only after the peer reports them missing. A timeout cannot
+//! tell a lost message from a slow one, and a duplicate would queue behind the original and delay all later messages.
+//! Instead, the leader sends an empty AppendEntries whose `prev_entry` is the last entry in flight. The peer rejects it
+//! only if an earlier message was lost or reordered.
 
 use crate::block::{Block, Blocks};
 use crate::raft::effect::Effect;
@@ -66,7 +66,7 @@ impl Leader {
         let is_empty = prev == LogIndex::ZERO && progress.match_index == LogIndex::ZERO;
         let skips_log = server.starts_peers_from_snapshot && is_empty && server.snapshot.last.index > prev;
         let Some(term) = server.terms.term_at(prev).filter(|_| !skips_log) else {
-            // A silent peer gets no offer, because the snapshot may be outdated when the peer returns.
+            // Do not offer a snapshot to an unresponsive peer: it may be outdated by the time the peer is back.
             let waits = !progress.is_heard(server) || self.awaits_renewal(server, progress);
             return if waits { Next::Nothing } else { Next::Snapshot };
         };
@@ -102,8 +102,8 @@ impl Leader {
 
     fn send_append(&mut self, server: &mut Server, to: NodeId, prev_entry: EntryId, blocks: Blocks) {
         let Some(progress) = self.progress.get_mut(to) else { return };
-        // A peer reports its hole after each heartbeat, and accepts a probe whether or not the replacement has
-        // arrived. Only the echo of a new number shows that a report is newer than the probe.
+        // A peer reports its corrupt entry after every heartbeat, and accepts probes even before the replacement arrives.
+        // Tag the probe with a fresh `read_seq` to tell new reports from those sent before the probe.
         if let ProgressState::Probe(probe) = &mut progress.state
             && progress.has_hole
         {
@@ -211,7 +211,7 @@ impl Leader {
         if progress.is_stale_refusal(prev_index) || prev_index == LogIndex::ZERO {
             return;
         }
-        // The peer refuses the current probe at an entry that it had acknowledged, so it has lost entries.
+        // The peer rejected a probe at an entry that it had acknowledged, so it has lost entries.
         if prev_index <= progress.match_index {
             // If the peer reports lost entries up to here, `on_hole` resends them.
             if hole.is_some_and(|hole| hole <= prev_index) {
@@ -241,11 +241,10 @@ impl Leader {
         }
     }
 
-    /// The last entry that all reachable peers have. Compaction keeps the entries after this one, so that
-    /// these peers need no snapshot. The result ignores peers that are at least
-    /// [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) behind `server.snapshot`, which the caller is
-    /// about to replace. A silent peer counts as reachable while the transport still tries to send it a
-    /// snapshot.
+    /// The last entry stored on all reachable peers. Compaction keeps later entries so that those peers need no snapshot.
+    /// Ignores peers that are at least [`Options::max_lag_bytes`](crate::Options::max_lag_bytes) behind
+    /// `server.snapshot`, which the caller is about to replace. An unresponsive peer counts as reachable while the
+    /// transport is still trying to send it a snapshot.
     pub(in crate::raft) fn needed_after(&self, server: &Server) -> Option<LogIndex> {
         let recent = server.sizes.bytes_after(server.snapshot.last.index);
         let lag = |has| server.sizes.bytes_after(has).saturating_sub(recent);
@@ -264,10 +263,9 @@ impl Leader {
         server.effects.push(Effect::SendSnapshot { to, term: server.hard_state.current_term });
     }
 
-    /// A transfer of a snapshot has ended. The leader now waits until the peer acknowledges the entries that
-    /// the snapshot covers. If no acknowledgement arrives in time, the leader offers a snapshot again. A peer
-    /// that is still installing the previous snapshot refuses the new offer. A peer that has installed it
-    /// answers the offer with an acknowledgement.
+    /// Handles the end of a snapshot transfer. The leader waits for the peer to acknowledge the entries that the snapshot
+    /// covers, and repeats the offer on timeout. The peer rejects a repeated offer if it is still installing the
+    /// snapshot, and acknowledges it if it has finished.
     pub(in crate::raft) fn on_snapshot_sent(&mut self, server: &Server, to: NodeId, is_complete: bool) {
         let Some(progress) = self.progress.get_mut(to) else { return };
         let ProgressState::Snapshot { retry_at, last } = &mut progress.state else { return };

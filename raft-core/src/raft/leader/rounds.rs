@@ -1,11 +1,10 @@
 //! A *read round* is a numbered round of heartbeats, with which a leader proves that it still leads. Reads
 //! therefore need no log entry. `[Ongaro §6.4]`
 //!
-//! Each heartbeat and AppendEntries contains the number of the newest round, and each answer echoes this
-//! number. If a quorum echoes the number n or a higher one, no newer leader existed when round n began. These
-//! answers therefore *confirm* all reads that arrived before round n began, and the leader can serve those
-//! reads. A new round waits for the previous one, but only briefly. So the number of messages does not grow with
-//! the number of reads, and a read on a slow network waits for little more than its own round trip.
+//! Every heartbeat and AppendEntries carries the latest round number, which the response echoes. If a quorum echoes n or
+//! higher, no newer leader existed when round n began. This *confirms* all reads that arrived before round n, and the
+//! leader can serve them. A new round waits briefly for the previous one to finish, then overlaps it. The message count
+//! therefore does not grow with the number of reads, and a read on a slow network takes little more than one round trip.
 //!
 //! Invariant (read-after-own-commit): a read gets its index only after an entry of the leader's own term is
 //! committed. Before that commit, the leader may not know which entries are committed. So the read waits
@@ -21,10 +20,10 @@ use crate::raft::server::reader::Reader;
 use crate::time::Time;
 use crate::types::LogIndex;
 
-/// The maximum number of overlapping rounds that begin in one heartbeat interval: one in 5 ms by default.
+/// Maximum number of overlapping rounds started per heartbeat interval (one every 5 ms by default).
 const ROUNDS_PER_HEARTBEAT: u32 = 20;
 
-/// The reads that wait at a leader.
+/// A leader's pending reads.
 #[derive(Clone, Debug, Default)]
 pub(in crate::raft) struct ReadRounds {
     /// Reads that have no read index yet, because no entry of the leader's term is committed.
@@ -32,11 +31,11 @@ pub(in crate::raft) struct ReadRounds {
     /// Reads that have a read index, oldest first. Each read waits until a quorum has answered a heartbeat
     /// round that began after the read got its index.
     waiting: VecDeque<Waiting>,
-    /// The number that messages carry now. It starts at 0.
+    /// The round number sent in outgoing messages. Starts at 0.
     round: u64,
-    /// The number of the newest round that has begun with heartbeats to all peers.
+    /// The latest round for which heartbeats were broadcast to all peers.
     broadcast: u64,
-    /// From this time on, a new round no longer waits for the round `broadcast`.
+    /// When a new round may start even if round `broadcast` is still unconfirmed.
     overlap_at: Time,
     /// The number of the newest heartbeat round that a quorum has answered.
     confirmed: u64,
@@ -55,7 +54,7 @@ impl ReadRounds {
         self.round
     }
 
-    /// Whether a read waits for a quorum.
+    /// Whether any read is waiting for a quorum.
     pub(super) fn is_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
@@ -80,7 +79,7 @@ impl ReadRounds {
         }
     }
 
-    /// Raises `read_seq`, so that an echo distinguishes later messages from all earlier ones.
+    /// Increments `read_seq`, so that responses to later messages can be told apart from earlier ones.
     pub(super) const fn next_number(&mut self) -> u64 {
         self.round += 1;
         self.round
@@ -110,7 +109,7 @@ impl ReadRounds {
         self.waiting.drain(..proven).map(|read| (read.reader, read.index))
     }
 
-    /// All reads that still wait, so that the caller can refuse them.
+    /// Returns all pending reads, so that the caller can fail them.
     pub(super) fn into_readers(self) -> impl Iterator<Item = Reader> {
         self.parked.into_iter().chain(self.waiting.into_iter().map(|read| read.reader))
     }

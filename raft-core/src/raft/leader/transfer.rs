@@ -25,7 +25,7 @@ use crate::types::{EntryId, LogIndex, NodeId};
 /// transfer.
 const TRANSFER_BACKOFF: u32 = 10;
 
-/// A transfer of leadership that has not ended yet.
+/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::raft) struct Transfer {
     pub(in crate::raft) to: NodeId,
@@ -58,8 +58,7 @@ impl Leader {
         };
         let until = server.now + server.options.election_timeout;
         self.transfer = Some(Transfer { to, until, expires_at: None, ordered: false });
-        // The answer to this heartbeat contains a reading of the successor's clock. The leader needs that
-        // reading to calculate `expires_at`, the expiry time of its `TimeoutNow` message.
+        // The heartbeat response carries the successor's clock, which is needed to compute `expires_at` for `TimeoutNow`.
         server.send(to, self.heartbeat(server));
         Ok(to)
     }
@@ -140,9 +139,8 @@ impl Leader {
         }
     }
 
-    /// Continues a transfer at each heartbeat. The leader resends `TimeoutNow`, because the message may be
-    /// lost. The leader gives up a transfer that takes too long. If no transfer is under way, the leader
-    /// starts one if necessary.
+    /// Runs at each heartbeat. Resends `TimeoutNow` in case it was lost, aborts a transfer that has timed out, or starts
+    /// a new transfer if one is needed.
     pub(super) fn tick_transfer(&mut self, server: &mut Server) {
         match &mut self.transfer {
             Some(transfer) if server.now < transfer.until => transfer.ordered = false,
@@ -199,7 +197,7 @@ impl Progress {
     fn is_improvement(&self, server: &Server, cause: TransferCause) -> bool {
         match cause {
             TransferCause::Removed | TransferCause::LogIsDamaged => true,
-            // A full disk hangs until it has space again, however fast it is.
+            // Writes to a full disk block until space is freed, so skip the latency comparison.
             TransferCause::DiskHangs => server.disk_is_full || self.is_faster_than_hang(server),
             TransferCause::DiskIsFull => !self.disk_is_full,
             TransferCause::DiskIsSlow { .. } => !self.disk_is_full && self.stays_faster(server),

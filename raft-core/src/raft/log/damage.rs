@@ -48,10 +48,9 @@ impl Damage {
         self.holes.is_empty() && self.floor_above(last) == Some(last)
     }
 
-    /// Returns the last entry that this node may have acknowledged. This is normally `last`, the last entry
-    /// of the log. If the log has lost entries at its end, the result can be one of the lost entries. A
-    /// candidate gets this node's vote only if its last entry is at least as up-to-date as the result.
-    /// Returns `None` if the node must never vote again, because it does not know which entries it has lost.
+    /// The last entry that this node may have acknowledged: normally `last` (the end of the log), but possibly a later
+    /// entry if the tail was lost. The node votes only for candidates that are at least this up-to-date. Returns `None`
+    /// if the node does not know what it lost, and so must never vote again.
     pub(crate) fn floor_above(&self, last: EntryId) -> Option<EntryId> {
         match self.floor {
             VoteFloor::LastEntry => Some(last),

@@ -13,7 +13,7 @@ const MARK_BYTES: u64 = 1 << 20;
 /// The sizes of the entries in a log.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LogSizes {
-    /// The bytes of all entries that were appended, without those that were truncated later.
+    /// Total bytes appended, excluding entries that were later truncated.
     total: u64,
     /// Samples of the running total, oldest first: an index, and `total` just after that entry was appended.
     marks: VecDeque<(LogIndex, u64)>,
@@ -50,8 +50,8 @@ impl LogSizes {
         self.total - before
     }
 
-    /// The earliest index after which the entries through `through` take at most `bytes`. The entries can
-    /// take up to twice [`MARK_BYTES`] more.
+    /// The earliest index `i` such that the entries in `(i, through]` fit in `bytes`. Their actual size may exceed
+    /// `bytes` by up to twice [`MARK_BYTES`].
     pub(crate) fn earliest_within(&self, through: LogIndex, bytes: u64) -> LogIndex {
         let end = self.total - self.bytes_after(through);
         match end.checked_sub(bytes.saturating_add(MARK_BYTES)) {

@@ -106,10 +106,10 @@ impl LogTerms {
     /// # Panics
     /// Panics if the block does not start right after the last entry, or has an earlier term.
     pub(crate) fn append(&mut self, block: &Block) {
-        assert_eq!(block.first_index(), self.last.index.next(), "blocks are contiguous");
+        assert_eq!(block.first_index(), self.last.index.next(), "blocks must be contiguous");
         for &run in block.runs() {
             let last = self.last.term;
-            assert!(run.term >= last, "terms ascend: {} after {last}", run.term);
+            assert!(run.term >= last, "terms must not decrease: {} after {last}", run.term);
             if run.term > last || self.runs.is_empty() {
                 self.runs.push_back(run);
             }
@@ -128,7 +128,7 @@ impl LogTerms {
         self.last = EntryId::new(term, self.last.index.min(from.prev()));
     }
 
-    /// Removes all entries through `through`, which becomes the new `base` (the entry just before the log).
+    /// Removes all entries up to and including `through`, which becomes the new `base`.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         let Some(term) = self.term_at(through) else { return };
         while self.runs.get(1).is_some_and(|next| next.first <= through.next()) {

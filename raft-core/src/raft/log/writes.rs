@@ -32,7 +32,7 @@ pub(crate) struct Writes {
     /// The last write that is durable, and when the log store reported it.
     completed: WriteId,
     completed_at: Time,
-    /// The time that the disk has needed for that write.
+    /// How long write `completed` took.
     last_duration: Duration,
     /// The durable hard state.
     hard_state: HardState,
@@ -53,8 +53,7 @@ struct Pending {
 }
 
 impl Writes {
-    /// Creates the state after a start: `hard_state` and the log through `last` are durable, and no write is
-    /// pending.
+    /// The state at startup: `hard_state` and the log through `last` are durable, and no write is pending.
     pub(crate) const fn new(hard_state: HardState, last: LogIndex) -> Self {
         Self {
             open: None,
@@ -121,8 +120,7 @@ impl Writes {
         self.cut(from.prev());
     }
 
-    /// Records that the log has compacted the entries through `through`. The next disk write no longer
-    /// repairs these entries.
+    /// Drops queued repairs of compacted entries, up to and including `through`.
     pub(crate) fn compact(&mut self, through: LogIndex) {
         if let Some(open) = &mut self.open {
             open.fill = open
@@ -214,7 +212,7 @@ impl Writes {
         self.pending.front().map(|write| write.submitted_at.max(self.completed_at))
     }
 
-    /// The time that the disk has needed for the last durable write.
+    /// How long the last completed write took.
     pub(crate) const fn last_duration(&self) -> Duration {
         self.last_duration
     }

@@ -1,5 +1,4 @@
-//! Passes committed entries to the state machine: in order, each entry once, and not faster than the state
-//! machine applies them.
+//! Feeds committed entries to the state machine in order, exactly once, and with backpressure.
 //!
 //! Invariant (apply-durable): a node applies an entry only when the entry is committed, and also durable on
 //! this node. The state machine therefore never reflects an entry that a crash could remove from the log.

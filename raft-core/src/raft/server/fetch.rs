@@ -18,7 +18,7 @@ pub(in crate::raft) enum Fetch {
     Apply,
     /// The entries are read so that the leader can send them to this peer.
     Peer(NodeId),
-    /// The entries are read for this peer, which knows no leader and has a damaged entry at this index.
+    /// The entries are read to answer this peer's `Repair` request for this index.
     Repair(NodeId, LogIndex),
 }
 

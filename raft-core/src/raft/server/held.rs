@@ -36,8 +36,7 @@ impl Server {
 }
 
 impl Held {
-    /// Keeps `message` until write `until` is durable. `term` is the current term. A message that already
-    /// waits is not added again.
+    /// Holds `message` until write `until` is durable, ignoring duplicates. `term` is the current term.
     fn push(&mut self, until: WriteId, term: Term, to: NodeId, message: Message) {
         let held = HeldMessage { until, term, to, message };
         if !self.0.contains(&held) {

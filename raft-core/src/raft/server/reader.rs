@@ -7,7 +7,7 @@ use crate::raft::message::{Message, ReadIndexResponse};
 use crate::raft::server::Server;
 use crate::types::{LogIndex, NodeId};
 
-/// The maximum number of reads that wait for a quorum, or for an answer of the leader.
+/// Maximum number of reads waiting for a quorum or for the leader's response.
 pub(in crate::raft) const MAX_WAITING_READS: usize = 1 << 16;
 
 /// The origin of a read.

@@ -20,7 +20,7 @@ use crate::raft::server::fetch::Fetch;
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotOffer};
 use crate::types::{EntryId, LogIndex, Term};
 
-/// The progress of a snapshot that this node receives. A node receives at most one snapshot at a time.
+/// The progress of an incoming snapshot. A node receives at most one at a time.
 #[derive(Clone, Debug)]
 pub(in crate::raft) enum Installing {
     /// The transport is still receiving the chunks of the snapshot file.
@@ -68,8 +68,7 @@ impl Server {
         index > self.commit_index || (is_lost && index >= self.terms.base().index)
     }
 
-    /// If this node has lost its snapshot, returns the entry before the first one of its log. Only a snapshot
-    /// that covers this entry can replace the lost one.
+    /// If the snapshot is lost, returns the log's base entry, which a replacement snapshot must cover.
     pub(in crate::raft) fn lost_snapshot(&self) -> Option<EntryId> {
         let base = self.terms.base();
         (base.index > self.snapshot.last.index).then_some(base)
@@ -159,7 +158,7 @@ impl Server {
         self.history = ConfigurationHistory::new(meta.configuration_index, meta.configuration.clone());
         self.commit_index = meta.last.index;
         self.fetches.clear();
-        // A state on disk can be ahead of a log that has lost entries, and of the snapshot.
+        // Skip the restore if an on-disk state machine already covers the snapshot, as it may if the log lost entries.
         if meta.last.index > self.applying.emitted() {
             self.applying = Applying::new(meta.last.index);
             self.effects.push(Effect::Restore(meta.last));

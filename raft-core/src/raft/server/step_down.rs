@@ -1,8 +1,8 @@
 //! Backoff for a leader that steps down because it cannot replicate (`leader/connectivity.rs`).
 //!
-//! Its *patience* is how long it tolerates failing connections. If it is soon re-elected and has the same trouble, the
-//! other nodes did no better, so its patience grows. This keeps leadership from flapping when the whole network is
-//! broken.
+//! A leader's *patience* is how long it tolerates failing connections. If it is re-elected soon after stepping down, the
+//! other nodes evidently did no better, so it waits longer the next time. This keeps leadership from flapping when the
+//! whole network is broken.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use crate::raft::server::Server;
 use crate::time::Time;
 use crate::types::Term;
 
-/// For how long connections must keep failing before the first step-down, unless two election timeouts are longer.
+/// Initial patience, unless two election timeouts are longer.
 const MIN_PATIENCE: Duration = Duration::from_secs(5);
 const MAX_PATIENCE: Duration = Duration::from_mins(10);
 const BACKOFF_FACTOR: u32 = 3;
 
-/// An increased patience lasts for this multiple of its duration, long enough for every other voter to try leading.
+/// The backoff resets after `next_patience * BACKOFF_LIFETIME`, long enough for every other voter to try leading.
 const BACKOFF_LIFETIME: u32 = 6;
 
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +34,7 @@ impl Server {
         });
     }
 
-    /// For how long the connections to a quorum must keep failing before this node steps down.
+    /// How long connections to a quorum must keep failing before this node steps down.
     pub(in crate::raft) fn step_down_patience(&self) -> Duration {
         let initial = MIN_PATIENCE.max(self.options.election_timeout * 2);
         match self.last_step_down {
@@ -45,7 +45,7 @@ impl Server {
         }
     }
 
-    /// Whether this node has stepped down, and has no entry of a later term yet.
+    /// Whether this node stepped down over failing connections and has no entry from a later term yet.
     pub(in crate::raft) fn failed_to_replicate(&self) -> bool {
         self.last_step_down.is_some_and(|step_down| self.terms.last().term <= step_down.term)
     }

@@ -25,8 +25,8 @@ impl ElectionTimer {
         Self { expires_at: moment, has_warned: true }
     }
 
-    /// A timer that starts a campaign after an election timeout and a part of `spread`. The part is random,
-    /// so that votes are rarely split.
+    /// A timer that starts a campaign after an election timeout plus random jitter of up to `spread`, which makes split
+    /// votes rare.
     pub(super) fn started(now: Time, spread: Duration, options: &Options, rng: &mut Rng) -> Self {
         let spread = u64::try_from(spread.as_nanos()).unwrap_or(u64::MAX).max(1);
         let jitter = Duration::from_nanos(rng.below(spread));

@@ -17,7 +17,7 @@ const RECENT: Duration = Duration::from_mins(5);
 const PATIENCE: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(6), MAX_PATIENCE];
 pub(in crate::raft) const MAX_PATIENCE: Duration = Duration::from_mins(1);
 
-/// A transfer of leadership that a leader has started without a request. The transfer may have failed.
+/// A leadership transfer that the leader started on its own. It may have failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AutomaticTransfer {
@@ -44,9 +44,9 @@ pub enum TransferCause {
     /// The leader's disk has stayed much slower than the disks of a quorum.
     #[non_exhaustive]
     DiskIsSlow {
-        /// The time that the leader has last needed to store an entry.
+        /// The leader's most recent write latency.
         own: Duration,
-        /// The longest time that one of the faster peers has last needed to acknowledge an entry.
+        /// The most recent acknowledgement latency, as the maximum over the faster peers.
         peers: Duration,
     },
 }
@@ -71,22 +71,22 @@ impl fmt::Display for TransferCause {
 pub(in crate::raft) struct Transfers {
     /// When the successors of the last two transfers campaigned, newest first.
     seen: [Option<Time>; 2],
-    /// The last transfer that this node has started without a request.
+    /// The last automatic transfer that this node started.
     pub(in crate::raft) automatic: Option<AutomaticTransfer>,
 }
 
 impl Transfers {
-    /// Records that a successor campaigns.
+    /// Records a transfer when its successor starts campaigning.
     pub(in crate::raft) const fn record(&mut self, now: Time) {
         self.seen = [Some(now), self.seen[0]];
     }
 
-    /// For how long a quorum must stay much faster than this node before this node gives up its leadership.
+    /// How long a quorum must stay much faster than this node before it transfers leadership.
     pub(in crate::raft) fn patience(&self, now: Time) -> Duration {
         PATIENCE[self.recent(now)]
     }
 
-    /// Whether this node has reached the longest patience.
+    /// Whether there were enough recent transfers to reach `MAX_PATIENCE`.
     pub(in crate::raft) fn are_frequent(&self, now: Time) -> bool {
         self.recent(now) == self.seen.len()
     }

@@ -25,7 +25,7 @@ pub enum Action {
     Sync(usize),
     /// The log answers all pending reads.
     AnswerReads,
-    /// The disk of the log fails, so the node must stop. [`Loss`] determines the data that survives.
+    /// The log disk fails, so the node must stop. [`Loss`] determines which data survives.
     FailDisk(Loss),
     /// The snapshot store completes its oldest job.
     CompleteSnapshot,
@@ -47,7 +47,7 @@ pub enum Action {
     Propose(Command),
     /// A client requests a linearizable read.
     Read(ReadProof),
-    /// An operator changes the members.
+    /// An operator requests a membership change.
     ChangeMembers(Vec<MemberChange>),
     /// An operator transfers leadership. The number is the index of the successor. With `None`, the leader
     /// chooses its successor.
@@ -123,7 +123,7 @@ pub struct Loss {
 /// A client's command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Command {
-    /// The number of the client. 0 stands for a client without a session.
+    /// The client id, or 0 for a client without a session.
     pub client: u16,
     /// The sequence number of the command in the client's session. A retry has the same number.
     pub seq: u32,

@@ -16,7 +16,7 @@ pub const REFUSED: u64 = 0;
 ///
 /// All nodes of a cluster share one instance, so the application can compare observations across nodes.
 pub trait Application: Debug + Send + Sync {
-    /// Starts the application in the process of a node.
+    /// Starts the application on one node.
     fn start(&self) -> Started;
 
     /// Whether the simulator keeps the state of each node across crashes, like a state
@@ -26,7 +26,7 @@ pub trait Application: Debug + Send + Sync {
     }
 }
 
-/// The two parts of an application in one process.
+/// An application's state machine and service on one node.
 pub struct Started {
     pub(super) machine: Box<dyn StateMachine<Reply = u64>>,
     pub(super) service: Box<dyn Service>,
@@ -37,9 +37,8 @@ impl Started {
     /// node. The snapshots of the node include the state of `machine`. Nodes that have applied the same
     /// entries must write the same snapshot.
     ///
-    /// `number` converts each reply to a number. The checker uses these numbers to detect commands that take
-    /// effect twice. If a command takes effect twice, the two numbers must differ. If a repeated command has
-    /// no second effect, its number must be the first number or [`REFUSED`].
+    /// `number` maps each reply to an integer, which the checker uses to detect double execution. A command that takes
+    /// effect twice must yield two different numbers. A deduplicated retry must yield the original number or [`REFUSED`].
     #[must_use]
     pub fn new<M: StateMachine>(machine: M, number: fn(&M::Reply) -> u64, service: Box<dyn Service>) -> Self {
         Self { machine: Box::new(Numbered { machine, number }), service }
@@ -53,9 +52,8 @@ pub trait Service: Send {
     /// command to open a session.
     fn encode(&mut self, view: View, command: Command, first: Option<LogIndex>) -> Vec<u8>;
 
-    /// Runs after each step of the node. `ended` contains the id of each completed request of the service,
-    /// and whether it succeeded. The service adds new requests to `requests`, which the node receives at its
-    /// next step.
+    /// Runs after each node step. `ended` lists the service's completed requests as (id, succeeded). Anything pushed to
+    /// `requests` reaches the node at its next step.
     ///
     /// # Errors
     /// A description of the application invariant that was violated. The error ends the simulation.
@@ -75,7 +73,7 @@ pub trait Service: Send {
 pub struct View {
     /// The global time of the simulation. Only checks may use it, because a real node cannot know it.
     pub true_time: Time,
-    /// The time that the clock of the node shows.
+    /// The node's local clock time.
     pub now: Time,
     /// The term of the node.
     pub term: Term,
@@ -83,8 +81,8 @@ pub struct View {
     pub leads: bool,
 }
 
-/// A request of a service to its node. The `u64` is an id that the service chooses. [`Service::step`]
-/// receives this id with the result.
+/// A request from a service to its node. The `u64` is an id chosen by the service, and is passed back to
+/// [`Service::step`] with the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Proposes a command.

@@ -2,7 +2,7 @@
 //!
 //! * All nodes apply the same entry at each index, in order, and with the same reply.
 //! * A command takes effect once, however often the client sends it.
-//! * If a client gets the answer that its proposal was not applied, no node applies this proposal later.
+//! * A proposal that was reported to the client as not applied is never applied later.
 
 use std::collections::BTreeMap;
 

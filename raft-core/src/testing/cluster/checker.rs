@@ -49,7 +49,7 @@ pub(in crate::testing) struct Checker {
     configurations: BTreeMap<EntryId, Arc<Configuration>>,
     /// The newest committed configuration, and its index.
     agreed: Option<(LogIndex, Arc<Configuration>)>,
-    /// For each read without an answer, the last entry that any node had committed when the read began.
+    /// For each pending read, the highest commit index on any node when the read began.
     reads: BTreeMap<Ticket, LogIndex>,
     pub(super) cluster_id: Option<ClusterId>,
     /// The highest log index of a proposal that was acknowledged to a client.
@@ -91,7 +91,7 @@ impl Checker {
         // The node then starts in term 0, so the checker expects term 0. Losing term 1 is a violation only if
         // the node has sent messages in term 1. The check of `promised` below detects that case.
         let is_empty = last == EntryId::ZERO && floor == VoteFloor::LastEntry;
-        // The same holds for term 2 and the own vote, which a lone voter adds to that write.
+        // The same applies to term 2 and the self-vote, which a sole voter includes in that write.
         let (raft, vote) = (running.driver.raft(), (hard_state.current_term, hard_state.voted_for));
         let has_campaigned = vote == (Term(2), Some(raft.id())) && raft.configuration().is_none();
         if is_empty && (vote == (Term(1), None) || has_campaigned) {

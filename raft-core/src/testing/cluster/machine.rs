@@ -21,14 +21,14 @@ use crate::types::{EntryId, LogIndex};
 pub(super) struct SimMachine {
     pub(super) applied: LogIndex,
     state: u64,
-    /// The sessions, by the number of the client.
+    /// Sessions, indexed by client id.
     sessions: Vec<Session>,
     application: Option<Box<dyn StateMachine<Reply = u64>>>,
     history: Arc<Mutex<ApplyHistory>>,
     disk: Option<StateDisk>,
 }
 
-/// The state that survives a crash, in the form of a snapshot, and its last entry.
+/// The state that survives a crash: the last applied entry and a serialized snapshot.
 pub(super) type StateDisk = Arc<Mutex<(EntryId, Vec<u8>)>>;
 
 /// The last command of a client, and the reply to it.
@@ -46,14 +46,14 @@ impl SimMachine {
         Self { applied: LogIndex::ZERO, state: 0, sessions: Vec::new(), application, history, disk: None }
     }
 
-    /// Continues with the state on `disk`, and saves later states there.
+    /// Loads the state from `disk`, and saves future states there.
     pub(super) fn open(&mut self, disk: &StateDisk) -> Result<(), ApplyError> {
         self.disk = Some(Arc::clone(disk));
         let (applied, bytes) = &*lock(disk);
         if *applied == EntryId::ZERO { Ok(()) } else { self.restore(&mut &bytes[..]) }
     }
 
-    /// Saves one state in three, so that the disk is often behind the log, and sometimes behind the snapshot.
+    /// Saves only about a third of the time, so that the saved state often trails the log and sometimes the snapshot.
     fn save(&self, applied: EntryId) -> io::Result<()> {
         let Some(disk) = self.disk.as_ref().filter(|_| self.state.is_multiple_of(3)) else { return Ok(()) };
         let mut bytes = Vec::new();

@@ -48,7 +48,7 @@ pub(super) struct Running {
     pub(super) log: SimLog,
     pub(super) snapshots: NodeSnapshots,
     pub(super) restoring: Option<StateJob<SimMachine>>,
-    /// The inputs that wait because the process is paused. `None` if the process is not paused.
+    /// Inputs queued while the process is paused. `None` if it is not paused.
     pub(super) paused: Option<Vec<Waiting>>,
     /// The data that survives the crash that [`Action::CrashAfter`] has scheduled, if there is one.
     pub(super) planned_crash: Option<Loss>,
@@ -207,13 +207,13 @@ impl SimNode {
         Some(self.clock.moment_of(self.running.as_ref()?.driver.next_deadline(), now))
     }
 
-    /// The number of writes that are not durable, and the number of reads without an answer.
+    /// The number of pending log writes and pending log reads.
     pub(in crate::testing) fn disk_queue(&self) -> (usize, usize) {
         let Some(running) = &self.running else { return (0, 0) };
         (running.log.pending_writes(), running.log.pending_reads())
     }
 
-    /// The number of jobs of the snapshot store, and whether the state machine has a background job.
+    /// The number of pending snapshot jobs, and whether the state machine has a background job.
     pub(in crate::testing) fn snapshot_queue(&self) -> (usize, bool) {
         let Some(running) = &self.running else { return (0, false) };
         (running.snapshots.queue.pending(), running.restoring.is_some())
@@ -304,7 +304,7 @@ impl SimNode {
         self.raft().map_or_else(|| self.with_disk(LogImage::last), Raft::last_entry)
     }
 
-    /// Describes the state in memory and on disk, for error texts.
+    /// Describes the in-memory and on-disk state, for error messages.
     pub(in crate::testing) fn describe(&self) -> String {
         let disk = self.describe_disk();
         let Some(raft) = self.raft() else {
@@ -342,7 +342,7 @@ impl Running {
         }
     }
 
-    /// Processes the events of the stores, and flushes the driver. Returns the number of events.
+    /// Processes storage events and flushes the driver. Returns the number of events.
     pub(super) fn flush(&mut self, now: Time) -> u64 {
         let mut count = 0;
         loop {
@@ -363,7 +363,7 @@ impl Running {
         self.planned_crash.filter(|_| self.transport.fuse.is_exhausted())
     }
 
-    /// Performs an action on the disk of the log.
+    /// Performs an action on the log disk.
     pub(super) fn use_log(&self, action: &Action) {
         if *action == Action::DiskFull(true) {
             mark!(DiskFull);

@@ -36,7 +36,7 @@ pub(super) fn sent(message: &Message) {
     }
 }
 
-/// Counts the rare answers to requests. `role` is the role of the node that answers.
+/// Counts rare request outcomes. `role` is the responding node's role.
 pub(super) fn request_ended(outcome: &Outcome<u64>, role: RoleName) {
     match outcome {
         Outcome::Proposal { result: Err(error), .. } => match error {
@@ -68,7 +68,7 @@ pub(super) fn crashed(running: &Running, survivors: Survivors) {
     }
 }
 
-/// Counts the changes of the members. `after` is the new configuration, which the leader appends.
+/// Counts membership changes. `after` is the configuration that the leader is appending.
 pub(super) fn members_change(leader: NodeId, before: &Configuration, after: &Configuration) {
     if after.is_joint() {
         mark!(JointAppended);

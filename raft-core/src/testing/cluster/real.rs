@@ -25,9 +25,9 @@ use crate::types::{EntryId, NodeId, WriteId};
 /// The simulated disks of a node.
 #[derive(Clone, Debug)]
 pub struct Disks {
-    /// The disk of the log.
+    /// The log disk.
     pub log: SimFs,
-    /// The disk of the snapshots.
+    /// The snapshot disk.
     pub snapshots: SimFs,
 }
 
@@ -115,7 +115,7 @@ impl RealStores {
         lock(&self.0).newest_snapshot()
     }
 
-    /// Performs an action on the disk of the log. `queue` contains the writes and reads of the driver.
+    /// Performs an action on the log disk. `queue` holds the driver's pending writes and reads.
     pub(super) fn use_log(&self, queue: &SimLog, action: &Action) {
         let mut state = lock(&self.0);
         match *action {
@@ -141,14 +141,13 @@ impl RealStores {
         state.run_log(queue);
     }
 
-    /// Whether the log has writes that wait for free space on the disk.
+    /// Whether log writes are blocked by a full disk.
     pub(super) fn waits_for_room(&self, queue: &SimLog) -> bool {
         queue.pending_writes() > queue.with_writes_after(lock(&self.0).submitted, |newer| newer.len())
     }
 
-    /// Flips a bit in every copy of `payload` on the disk of the log. `queue` is the log of the running node,
-    /// or `None` if the node is down. Returns `false` if there is no copy, or if a disk has failed or was
-    /// full.
+    /// Flips a bit in every copy of `payload` on the log disk. `queue` is the node's log, or `None` if the node is down.
+    /// Returns `false` if there is no copy, or if a disk has failed or filled up.
     pub(super) fn damage(&self, queue: Option<&SimLog>, payload: &[u8]) -> bool {
         let mut state = lock(&self.0);
         if state.is_troubled {
@@ -174,8 +173,7 @@ impl RealStores {
         state.published = state.newest_snapshot();
     }
 
-    /// Performs a job of the snapshot store. If `fails` is set, one of the next four operations on the disk
-    /// fails.
+    /// Runs a snapshot job. If `fails` is set, one of the next four disk operations fails.
     pub(super) fn carry_out(&self, job: Job, fails: bool) -> SnapshotEvent {
         let mut state = lock(&self.0);
         if fails {
@@ -221,7 +219,7 @@ impl State {
         }
     }
 
-    /// Passes up to `count` further writes of the driver to the log.
+    /// Submits up to `count` more of the driver's writes to the real log.
     fn submit(&mut self, queue: &SimLog, count: usize) {
         let writes: Vec<_> =
             queue.with_writes_after(self.submitted, |new| new.take(count).cloned().collect());

@@ -98,8 +98,8 @@ impl Checker {
         }
     }
 
-    /// Whether any configuration so far has this node as its only voter. Disk damage can revert the node to
-    /// that configuration. The node then refuses to start, because no other voter can repair its log.
+    /// Whether this node was ever the sole voter. Corruption can revert it to that configuration, and it then refuses to
+    /// start because no other voter can repair its log.
     pub(in crate::testing) fn was_only_voter(&self, place: usize) -> bool {
         let id = node_id(place);
         self.configurations.values().any(|members| members.quorum().voters() == [id])
