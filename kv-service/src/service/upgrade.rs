@@ -25,7 +25,7 @@ use super::{Caller, Request, RequestContext, Service, Share};
 use crate::CLUSTER_VERSION;
 use crate::limits::{MEMBER_CHANGE_BACKOFF, VERSION_REPORT_BACKOFF};
 
-/// Keeps the version of this member in the configuration correct, until the node stops.
+/// Keeps this member's version in the configuration up to date until the node stops.
 pub(crate) async fn run(service: Arc<Service>) {
     let (id, is_on_trial) = (service.local().node_id, service.parts.profile.is_on_trial);
     let correction = |seen: &Observation| {
@@ -50,7 +50,7 @@ pub(crate) async fn run(service: Arc<Service>) {
             }
             Err(refusal) => tracing::debug!(%refusal, "cannot report the version of this node yet; retrying"),
         }
-        // The members of a new cluster all report at once, and the leader accepts one change at a time.
+        // Back off: all members of a new cluster report at once, but the leader accepts one change at a time.
         sleep(pause).await;
         pause = VERSION_REPORT_BACKOFF.min(2 * pause);
     }
@@ -72,7 +72,7 @@ pub(crate) async fn report(service: &Arc<Service>, id: NodeId, newest_version: u
     service.call(request, &service.peers, None).await.result.map(drop)
 }
 
-/// Keeps a change that adds or edits a member from raising its version. Enforces invariant `raised on request`.
+/// Caps the version in a change that adds or edits a member. Enforces invariant `raised on request`.
 pub(super) fn without_raise(
     members: &Configuration,
     change: configuration::MemberChange,

@@ -20,16 +20,16 @@ use crate::tasks::notifier::{Inbox, Notifier, Registration};
 
 /// The result of reading the next changes.
 enum PollOutcome {
-    /// The request is already answered, or its client is no longer connected.
+    /// The response was sent, or the client disconnected.
     Finished,
-    /// The watch must wait, because the client has no memory for the response.
+    /// The watch must wait, because the response does not fit in the client's memory budget.
     NoMemory,
     /// No change before this position matches the watch. If the position is the end of the history, the watch
     /// is registered there.
     NoChanges(Position, Option<Registration>),
 }
 
-/// A request's user, and the token-signing secret when it arrived. Logging out all clients replaces the secret.
+/// A request's user, and the token-signing secret on arrival. Logging out all clients replaces the secret.
 #[derive(Clone, Copy)]
 struct Login {
     user: UserId,
@@ -56,12 +56,12 @@ impl Service {
             let _until_answered = share;
             let now = Instant::now();
             let longest = deadline.saturating_duration_since(now).min(MAX_WATCH_POLL_TIMEOUT);
-            // The waiting time is random. Otherwise, watches that start together would keep timing out together, and
-            // each burst of responses would delay all other requests.
+            // Add jitter to the timeout. Otherwise, watches that start together would keep timing out together, and each
+            // burst of responses would delay all other requests.
             let percent = 50 + service.rng.lock().unwrap_or_else(PoisonError::into_inner).below(41);
             let until = now + longest * percent as u32 / 100;
             let mut stopping = service.parts.stopping.clone();
-            // After a refusal, the client resumes the watch at another node.
+            // On shutdown, refuse the request so that the client resumes the watch on another node.
             let answered = tokio::select! {
                 biased;
                 answered = service.next_changes(query, login, until, &reply) => answered,
@@ -77,10 +77,10 @@ impl Service {
         &self.parts.shared.watches
     }
 
-    /// Calls `read` with a feed of the applied state, while the notifier is paused. The caller runs on a worker.
+    /// Calls `read` with a feed of the applied state while the notifier is paused. Must be called on a worker.
     ///
     /// # Errors
-    /// The reason why clients cannot read the state.
+    /// Fails if clients may not currently read this node's state.
     pub(crate) async fn with_feed<R>(&self, read: impl FnOnce(&Feed) -> R) -> Result<R, Refusal> {
         self.refuse_if_diverged()?;
         let (_paused, watches) = (self.watches().pause().await, self.watches().clone());
@@ -92,8 +92,8 @@ impl Service {
             .map_or_else(|| Ok(read(&feed)), |reason| Err(Refusal::NotApplied(reason)))
     }
 
-    /// Waits for the next changes, at most until the time `until`. Returns the response, or `None` if the request no
-    /// longer needs one.
+    /// Waits for the next changes, with `until` as the deadline. Returns the response, or `None` if it was already sent
+    /// or the client disconnected.
     async fn next_changes(
         self: &Arc<Self>,
         mut query: WatchQuery,
@@ -123,7 +123,7 @@ impl Service {
                     (query.revision, query.after) = (revision, after);
                     registration
                 }
-                // A denial ends the watch for good, and a node that lags may not have applied the grant yet.
+                // A denial ends the watch for good, so catch up first: this node may not have applied the grant yet.
                 Err(Refusal::Access(AccessError::Denied)) if !has_caught_up => {
                     drop(timeout_at(until, self.catch_up()).await);
                     has_caught_up = true;

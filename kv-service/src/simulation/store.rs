@@ -1,5 +1,5 @@
-//! Tests the store in simulated clusters, under all faults of the simulator. The simulated nodes
-//! also run the parts of the service that depend on time: the cluster clock and lease expiry.
+//! Tests the store in simulated clusters, with every fault the simulator can inject. The simulated nodes also run the
+//! time-dependent parts of the service: the cluster clock and lease expiry.
 //!
 //! Clients run transactions on several keys, through any node (module `commands`). Lease owners
 //! renew their leases through the leader (module `server`), and compete for a lock (module `lock`).
@@ -64,7 +64,7 @@ impl Application for Simulated {
     }
 }
 
-/// The store of a simulated process, which the service shares. The witness checks each reply.
+/// A simulated process's store, shared with its service. The witness checks each reply.
 struct Machine {
     store: Arc<Mutex<Store>>,
     witness: Arc<Mutex<Witness>>,
@@ -118,7 +118,7 @@ fn hash(applied: &Applied) -> u64 {
     }
 }
 
-/// Returns the seeds of the clusters from `KV_SEEDS`, whose value is `COUNT` or `FIRST..END`.
+/// Parses the seed range from `KV_SEEDS`, which is `COUNT` or `FIRST..END`.
 pub(crate) fn seeds(default_count: u64) -> Range<u64> {
     let text = std::env::var("KV_SEEDS").unwrap_or_else(|_| default_count.to_string());
     let (first, end) = text.split_once("..").unwrap_or(("0", &text));
@@ -126,7 +126,7 @@ pub(crate) fn seeds(default_count: u64) -> Range<u64> {
     number(first)..number(end)
 }
 
-/// Calls `run` for each seed, with one thread for each core. Starts no further seed after a `Break`.
+/// Calls `run` for each seed, using one thread per core. Starts no more seeds after a `Break`.
 pub(crate) fn on_all_cores(seeds: Range<u64>, run: impl Fn(u64) -> ControlFlow<()> + Sync) {
     let next = AtomicU64::new(seeds.start);
     let work = || {
@@ -165,5 +165,5 @@ fn transactions_watches_leases_and_locks_are_exact_in_simulated_clusters_under_a
     });
     let (clusters, refused) = (seeds.end - seeds.start, refused.into_inner());
     println!("{clusters} clusters, {refused} refused writes of former lock holders");
-    assert!(refused >= clusters / 10, "too few locks have passed on");
+    assert!(refused >= clusters / 10, "the lock changed hands too rarely");
 }

@@ -5,8 +5,8 @@
 //! commits, and the clients compare each response with it. In some scenarios, an [`operator`] changes the cluster instead,
 //! or the cluster has a continuous [`backup`] or [`slow_links`].
 //!
-//! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. `KV_SCENARIO=TEXT` skips those whose scenario has
-//! no such text in its name. With `KV_LOG=debug`, a single seed prints its log.
+//! `KV_SEEDS=COUNT` or `KV_SEEDS=FIRST..END` selects the seeds. `KV_SCENARIO=TEXT` runs only the seeds whose scenario
+//! name contains `TEXT`. Set `KV_LOG=debug` to print the log when running a single seed.
 //!
 //! The module needs `--cfg tokio_unstable`, which `.cargo/config.toml` sets, to seed tokio's random numbers.
 
@@ -39,11 +39,11 @@ use super::store::{on_all_cores, seeds};
 /// The number of seeds in an ordinary test run.
 const SLICE: u64 = 10 * SCENARIOS.len() as u64;
 
-/// The same for the scenarios without faults.
+/// The default number of seeds for the fault-free scenarios.
 const SILENT_SLICE: u64 = 8 * SILENT_SCENARIOS.len() as u64;
 
 thread_local! {
-    /// The first panic of the current run. tokio catches the panics of tasks, so only a hook sees them all.
+    /// The first panic of the current run. Recorded by a panic hook, because tokio catches panics in tasks.
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
@@ -60,15 +60,14 @@ fn run(seed: u64, scenario: &'static Scenario) -> Result<Summary, Violation> {
     PANIC.take().map_or_else(|| result.unwrap(), |detail| Err(Violation { rule: "Panic", detail }))
 }
 
-/// Runs the seeds whose scenario has `text` in its name, on all cores, until one fails. Returns the results by their
-/// seed.
+/// Runs the seeds whose scenario name contains `text` on all cores, until one fails. Returns the results by seed.
 fn run_all(
     scenarios: &'static [Scenario],
     seeds: Range<u64>,
     text: &str,
 ) -> BTreeMap<u64, Result<Summary, Violation>> {
     let mut known = [SCENARIOS, SLOW_LINK_SCENARIOS, SILENT_SCENARIOS, IDLE_SCENARIOS].into_iter().flatten();
-    assert!(known.any(|scenario| scenario.name.contains(text)), "no scenario has `{text}`");
+    assert!(known.any(|scenario| scenario.name.contains(text)), "no scenario name contains `{text}`");
     let results = Mutex::new(BTreeMap::new());
     on_all_cores(seeds, |seed| {
         let scenario = Scenario::of(seed, scenarios);
@@ -83,7 +82,7 @@ fn run_all(
     results.into_inner().unwrap()
 }
 
-/// Runs the seeds that `KV_SCENARIO` selects, and panics at a violation. Returns how often each thing has happened.
+/// Runs the seeds selected by `KV_SCENARIO`, and panics on a violation. Returns the total count of each event.
 fn check(scenarios: &'static [Scenario], seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
     if let Ok(filter) = std::env::var("KV_LOG") {
         _ = tracing_subscriber::fmt().with_env_filter(filter).without_time().with_test_writer().try_init();
@@ -110,7 +109,7 @@ fn check(scenarios: &'static [Scenario], seeds: Range<u64>) -> BTreeMap<&'static
 
 fn assert_each_happened(counts: &BTreeMap<&'static str, u64>, expected: &[&str]) {
     let missing: Vec<_> = expected.iter().filter(|name| !counts.contains_key(**name)).collect();
-    assert!(missing.is_empty(), "the simulation had no {missing:?}");
+    assert!(missing.is_empty(), "these events never occurred in the simulation: {missing:?}");
 }
 
 #[test]

@@ -26,12 +26,11 @@ pub use shared::SharedAccess;
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     enabled: bool,
-    /// The number of changes of the users and roles.
+    /// Incremented on every change to users or roles.
     revision: u64,
-    /// The index of the entry with the last change.
+    /// The log index of the last change.
     changed_at: u64,
-    /// The key with which the nodes sign tokens. The first change of the users or roles sets it,
-    /// and each `AccessChange::Enable` replaces it.
+    /// The token-signing key. Set by the first change to users or roles, and replaced by each `AccessChange::Enable`.
     secret: Option<[u8; 32]>,
     users: BTreeMap<UserId, User>,
     roles: BTreeMap<String, Vec<Permission>>,
@@ -62,7 +61,7 @@ impl Access {
         self.enabled
     }
 
-    /// The number of changes of the users and roles.
+    /// The number of changes made to users and roles.
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.revision
@@ -74,13 +73,13 @@ impl Access {
         self.changed_at
     }
 
-    /// The key with which the nodes sign tokens, or `None` if there was never a user.
+    /// The token-signing key, or `None` if there was never a user.
     #[must_use]
     pub const fn secret(&self) -> Option<&[u8; 32]> {
         self.secret.as_ref()
     }
 
-    /// Returns the id and the password of the user with this name.
+    /// Looks up a user's id and password hash by name.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<(UserId, Option<&PasswordHash>)> {
         let (id, user) = self.users.iter().find(|(_, user)| user.name == name)?;
@@ -93,13 +92,13 @@ impl Access {
         self.users.get(&user).map(|user| &*user.name)
     }
 
-    /// Returns the number of roles and permissions that the check of one key visits for this user.
+    /// Returns how many roles and permissions must be scanned to check this user's access to one key.
     pub(super) fn check_steps(&self, user: UserId) -> u64 {
         let Ok(Rights(Some((_, user)))) = self.rights(user) else { return 0 };
         user.roles.iter().map(|role| 1 + self.roles.get(role).map_or(0, Vec::len) as u64).sum()
     }
 
-    /// Returns the number of users, roles, grants and permissions. The count can stop when it has reached `max`.
+    /// Returns the total number of users, roles, grants and permissions. May stop counting once it reaches `max`.
     pub(super) fn size(&self, max: usize) -> u64 {
         let parts = self.users.values().map(|user| user.roles.len()).chain(self.roles.values().map(Vec::len));
         parts.take(max).map(|parts| 1 + parts as u64).sum()
@@ -143,10 +142,10 @@ impl Access {
         Ok(AccessList { enabled: self.enabled, revision: self.revision, users, roles })
     }
 
-    /// Changes the users or roles. `entry` is the index of the log entry with the change.
+    /// Applies a change to users or roles. `entry` is the change's log index.
     ///
     /// # Errors
-    /// The change is not possible, and changes nothing.
+    /// Fails without modifying anything if the change is invalid.
     pub(super) fn change(
         &mut self,
         entry: u64,
@@ -235,7 +234,7 @@ impl Access {
         if !root.roles.contains(ROOT) {
             return Err(AccessError::NoRootRole);
         }
-        // Any client could read the old secret while authentication was disabled.
+        // Replace the secret, because any client could read the old one while authentication was disabled.
         (self.enabled, self.secret) = (true, Some(*secret));
         Ok(())
     }
@@ -303,7 +302,7 @@ impl Rights<'_> {
         self.read(query.keys())
     }
 
-    /// Whether the user may run this transaction, which changes nothing.
+    /// Whether the user may run this read-only transaction.
     ///
     /// # Errors
     /// [`AccessError::Denied`]: the user may not read all of its keys.
@@ -372,8 +371,8 @@ impl Rights<'_> {
         if may { Ok(()) } else { Err(AccessError::Denied) }
     }
 
-    /// Checks all keys of a lease. After each key, the check skips the keys that the same permission covers.
-    /// So its time depends on the number of permissions, and not on the number of keys.
+    /// Checks access to all keys attached to a lease. Keys covered by the same permission are skipped, so the cost
+    /// depends on the number of permissions rather than the number of keys.
     fn check_lease(self, wanted: Use, leases: &Leases, lease: u64) -> Result<(), AccessError> {
         let Some((access, user)) = self.0 else { return Ok(()) };
         let mut from: &[u8] = &[];
@@ -399,7 +398,7 @@ impl Store {
     }
 }
 
-/// The ranges that the user may use in this way.
+/// The key ranges to which the user has `wanted` access.
 fn granted<'a>(access: &'a Access, user: &'a User, wanted: Use) -> impl Iterator<Item = KeyRange<'a>> {
     let roles = user.roles.iter().filter_map(|role| access.roles.get(role)).flatten();
     let permits = move |known: &&Permission| match wanted {
@@ -409,7 +408,7 @@ fn granted<'a>(access: &'a Access, user: &'a User, wanted: Use) -> impl Iterator
     roles.filter(permits).map(Permission::keys)
 }
 
-/// Of the ranges that contain `key`, returns the end that extends furthest. An empty end means unbounded.
+/// Returns the furthest end of any range that contains `key`. An empty end means unbounded.
 fn furthest_end<'a>(ranges: impl Iterator<Item = KeyRange<'a>>, key: &[u8]) -> Option<&'a [u8]> {
     ranges.filter(|range| range.contains(key)).map(|range| range.end).max_by_key(|end| (end.is_empty(), *end))
 }

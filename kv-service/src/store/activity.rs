@@ -6,12 +6,12 @@ use std::sync::atomic::AtomicBool;
 use kv_client::command::{Operation, Put};
 use raft_core::metrics::{Counter, Histogram};
 
-/// All copies of a store share these counts.
+/// Counters shared by all copies of a store.
 #[derive(Debug, Default)]
 pub(crate) struct Activity {
     /// Puts, appends and increments.
     pub(crate) puts: Counter,
-    /// The keys and values in these operations.
+    /// The total key and value bytes in `puts`.
     pub(crate) put_bytes: Counter,
     /// Delete operations, plus keys deleted with their lease.
     pub(crate) deletes: Counter,
@@ -24,7 +24,7 @@ pub(crate) struct Activity {
     /// Leases that were revoked or have expired.
     pub(crate) ended_leases: Counter,
     pub(crate) expired_leases: Counter,
-    /// The time to write the state, for a snapshot or a backup.
+    /// Time taken to write the state to a snapshot or backup.
     pub(crate) saves: Histogram,
     pub(crate) is_restoring: AtomicBool,
     pub(crate) copies: Arc<super::Copies>,
@@ -32,7 +32,7 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
-    /// Counts a transaction that has run.
+    /// Updates the counters for an executed transaction.
     pub(super) fn count<'t>(&self, comparisons: usize, operations: impl Iterator<Item = &'t Operation<'t>>) {
         let put = |bytes: usize| {
             self.puts.add(1);

@@ -6,17 +6,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use kv_client::layout::Reader;
 
-/// The store ignores further alarms. A change of this limit needs a new cluster version.
+/// The maximum number of active alarms; any more are ignored. Changing this requires a new cluster version.
 const MAX_ALARMS: usize = 64;
 
-/// What an alarm reports. The numbers are part of the formats.
+/// The alarm type. The discriminants are persisted, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AlarmKind {
     NoSpace = 1,
     Corrupt = 2,
 }
 
-/// An alarm of one member.
+/// An alarm raised for one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Alarm {
     pub(crate) kind: AlarmKind,
@@ -26,7 +26,7 @@ pub(crate) struct Alarm {
 }
 
 impl Alarm {
-    /// Whether the member has found that its data differs from that of the majority.
+    /// Whether the member detected that its data diverges from the majority's.
     pub(crate) fn is_divergence(&self) -> bool {
         self.kind == AlarmKind::Corrupt && self.is_automatic
     }
@@ -88,7 +88,7 @@ impl Alarms {
     }
 }
 
-/// The alarms after the last applied entry, for other threads.
+/// Publishes the alarms, as of the last applied entry, to other threads.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedAlarms(Arc<Published>);
 

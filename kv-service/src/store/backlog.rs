@@ -1,7 +1,7 @@
 //! Keeps compacted changes until the notifier has matched them against the watches.
 //!
-//! A node can apply a change and its compaction in one batch. Without the backlog, the notifier could not tell
-//! which watches the change concerns, and the compaction would cancel the watches of all other keys too.
+//! A node can apply a change and compact it in the same batch. Without the backlog, the notifier could not tell which
+//! watches the change affects, so the compaction would also cancel watches on unrelated keys.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,10 +11,10 @@ use tokio::sync::Notify;
 use super::keys::Keys;
 use super::{Feed, Position};
 
-/// The maximum number of copies. It bounds the memory if the notifier cannot keep up with the writes.
+/// The maximum number of history copies. Bounds memory use if the notifier cannot keep up with writes.
 const MAX_COPIES: usize = 16;
 
-/// The copies of the history from before recent compactions. Clones share the same copies.
+/// Copies of the history, taken just before recent compactions. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backlog {
     state: Arc<Mutex<State>>,
@@ -24,7 +24,7 @@ pub(crate) struct Backlog {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The first revision that the notifier has not finished, or `None` while the notifier is idle.
+    /// The first revision that the notifier has not fully processed, or `None` while it is idle.
     needed_from: Option<u64>,
     /// The oldest copy comes first.
     copies: VecDeque<Keys>,
@@ -36,7 +36,7 @@ impl Backlog {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts to keep the changes from `revision` on. Returns `false` if the backlog has already started.
+    /// Starts retaining changes from `revision` on. Returns `false` if already started.
     pub(crate) fn start(&self, revision: u64) -> bool {
         let mut state = self.state();
         let starts = state.needed_from.is_none();
@@ -45,11 +45,11 @@ impl Backlog {
     }
 
     pub(crate) fn stop(&self) {
-        // The copies are dropped without the lock, which the consensus thread needs.
+        // Drop the copies after releasing the lock, to avoid blocking the consensus thread.
         let _copies = std::mem::take(&mut *self.state());
     }
 
-    /// Tells the notifier that the store loads a snapshot, so that it releases the old history.
+    /// Tells the notifier to release the old history, because the store is loading a snapshot.
     pub(super) fn replace(&self) {
         self.replaced.notify_one();
     }
@@ -69,7 +69,7 @@ impl Backlog {
         self.outdated.notified().await;
     }
 
-    /// Keeps `before` if `after`, the result of a compaction, lacks changes that the notifier needs.
+    /// Called after a compaction. Retains `before` if the compaction removed changes that the notifier still needs.
     pub(super) fn compacted(&self, before: Keys, after: &Keys) {
         let mut state = self.state();
         let is_needed = |from| from < after.oldest_watchable() && from <= before.revision();
@@ -79,9 +79,9 @@ impl Backlog {
         }
     }
 
-    /// Passes the keys and revisions of at most a thousand changes from `next` on to `visit`, and advances `next`, at most
-    /// to the end of `feed`. If the changes are lost, for example because the store has loaded a snapshot, skips to the
-    /// end of `feed`, and returns the first lost revision.
+    /// Calls `visit` with the keys and revisions of up to 1,000 changes starting at `next`, and advances `next`, but not
+    /// past the end of `feed`. If the changes are no longer available (after a snapshot load, for example), skips to the
+    /// end of `feed` and returns the first lost revision.
     pub(crate) fn visit(
         &self,
         feed: &Feed,

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::{GeneralPurpose, NO_PAD};
 use kv_client::command::PasswordHash;
 use subtle::ConstantTimeEq;
 
-/// Each step of the cost doubles the time of a check. This cost takes seconds, during which other logins wait.
+/// The highest supported cost. Each increment doubles verification time; at 16, it blocks other logins for seconds.
 pub(crate) const MAX_COST: u8 = 16;
 pub(crate) const MIN_COST: u8 = 4;
 
@@ -18,7 +18,7 @@ pub(crate) const USUAL_COST: u8 = 10;
 
 const RESULT_BYTES: usize = 23;
 
-/// bcrypt ignores the rest of a longer password.
+/// bcrypt truncates passwords to this length.
 pub(crate) const PASSWORD_BYTES: usize = 72;
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(&BCRYPT, NO_PAD.with_decode_allow_trailing_bits(true));
@@ -35,7 +35,7 @@ pub(crate) fn parse(text: &[u8]) -> Option<PasswordHash> {
         .filter(is_bcrypt)
 }
 
-/// Returns the supported cost that is nearest to `cost`.
+/// Clamps `cost` to the supported range.
 pub(crate) fn nearest_cost(cost: u32) -> u8 {
     cost.clamp(MIN_COST.into(), MAX_COST.into()) as u8
 }
@@ -46,8 +46,8 @@ pub(crate) fn text(hash: &PasswordHash) -> String {
     format!("$2a${:02}${salt}{result}", hash.hash[RESULT_BYTES])
 }
 
-/// Hashes a password with a new salt. Returns `None` if the password is empty, too long for bcrypt, or has a
-/// zero byte. bcrypt repeats the password with a zero after it, so `"a\0a"` would equal `"a"`.
+/// Hashes a password with a new salt. Returns `None` if the password is empty, too long for bcrypt, or contains a NUL
+/// byte. bcrypt cycles through the NUL-terminated password, so `"a\0a"` would collide with `"a"`.
 pub(crate) fn hash(password: &str, cost: u8) -> Option<PasswordHash> {
     ((1..=PASSWORD_BYTES).contains(&password.len()) && !password.contains('\0')).then(|| {
         let (salt, mut hash) = (rand::random(), [0; 32]);

@@ -37,7 +37,7 @@ impl View<'_> {
         self.within(prefix, |ranges| !ranges.is_empty())
     }
 
-    /// Returns the version that `revision` has written, if the store still has it.
+    /// Returns the version of `key` written at `revision`, if the store still has it.
     pub(crate) fn version(&self, key: &[u8], revision: u64) -> Result<Option<Found>, AccessError> {
         self.check(key)?;
         let keys = &self.store.state.keys;
@@ -45,7 +45,7 @@ impl View<'_> {
         Ok(found.filter(|found| found.meta.mod_revision == revision))
     }
 
-    /// Whether the user can read a key or a prefix as it was before a revision.
+    /// Whether the user can read the key, or the whole prefix, as it was just before `revision`.
     pub(crate) fn can_undo(&self, key: &[u8], is_prefix: bool, revision: u64) -> bool {
         let end = if is_prefix { prefix_end(key) } else { [key, &[0]].concat() };
         let wanted = KeyRange { start: key, end: &end };

@@ -1,4 +1,4 @@
-//! Builds a store from the history of an etcd cluster, with the same revisions.
+//! Builds a store from an etcd cluster's history, preserving its revisions.
 
 use std::mem;
 
@@ -12,11 +12,11 @@ use super::{Access, Lease, Loaded, VERSION_3};
 /// etcd clients store revisions as `i64`.
 const MAX_REVISION: u64 = i64::MAX as u64;
 
-/// Takes the changes in the order in which they were made. Equal input gives equal stores.
+/// Builds a store deterministically from changes, which must be supplied in their original order.
 pub(crate) struct Builder {
     state: State,
     loading: Loading,
-    /// The changes of the last revision.
+    /// The changes in the revision being built.
     draft: Draft,
     /// The revision of the last change.
     last: u64,
@@ -71,27 +71,27 @@ impl Builder {
         Ok(())
     }
 
-    /// Adds a lease that ends after `left_ms`. With 0, the lease has its full TTL.
+    /// Adds a lease that expires after `left_ms`, or after its full TTL if `left_ms` is 0.
     pub(crate) fn lease(&mut self, id: u64, ttl_ms: u64, left_ms: u64) {
-        // The cluster time of the store starts at 0.
+        // The new store's cluster time starts at 0, so the remaining time is also the deadline.
         self.state.keys.leases.add(Lease { id, ttl_ms, granted: 0, deadline: left_ms.saturating_mul(1000) });
     }
 
     pub(crate) fn access(&mut self, access: Access) {
-        // A snapshot omits users and roles that have never changed.
+        // Skip users and roles at revision 0, as snapshots do.
         if access.revision() > 0 {
             self.state.set_access(access);
         }
     }
 
-    /// Returns the store as the state after the entry `applied`.
+    /// Returns the finished store, with `applied` as its applied index.
     pub(crate) fn finish(mut self, applied: LogIndex) -> Loaded {
         self.commit();
         let history_bytes = self.loading.finish(&mut self.state.keys);
         Loaded::new(State { applied, ..self.state }, &self.loading, history_bytes)
     }
 
-    /// Prepares a change. Returns whether it belongs to the history, and not to the state before it.
+    /// Validates a change and advances to its revision. Returns `false` if the change predates the retained history.
     fn enter(&mut self, revision: u64, key: &[u8]) -> Result<bool, BuildError> {
         if !(1..=Limits::WIDE.key_bytes).contains(&key.len()) {
             return Err(BuildError::KeyLength { revision, found: key.len() });
@@ -110,7 +110,7 @@ impl Builder {
         let keys = &mut self.state.keys;
         keys.commit(mem::take(&mut self.draft));
         self.loading.committed(keys);
-        // The compaction can have removed all changes of its own revision.
+        // Skip ahead if etcd's compaction left no changes at the compacted revision itself.
         let horizon @ Horizon { oldest, .. } = keys.horizon;
         if keys.revision() < oldest {
             keys.skip_to(horizon);

@@ -18,18 +18,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// Tracks all copies of one node's store.
 #[derive(Debug)]
 pub(crate) struct Copies {
-    /// The bytes that the store has freed since the start of the node.
+    /// Bytes freed by the store since node startup.
     freed: AtomicU64,
     /// The bytes that the store has replaced or deleted, whether freed or still in the history.
     changed: AtomicU64,
     /// The part of `freed` that a copy may still pin.
     left: AtomicU64,
-    /// The oldest and the newest revision of all copies, or 0.
+    /// The oldest and newest revisions held by any copy, or 0 if there are no copies.
     oldest: AtomicU64,
     newest: AtomicU64,
-    /// The part of the quota for copies.
+    /// The share of the quota allotted to copies.
     share: AtomicU64,
-    /// The memory budget for copies, or `u64::MAX` without a memory limit, in which case `share` applies.
+    /// The memory budget for copies. `u64::MAX` means that there is no memory limit, and `share` applies instead.
     available: AtomicU64,
     state: Mutex<State>,
 }
@@ -38,12 +38,12 @@ pub(crate) struct Copies {
 struct State {
     last_id: u64,
     all: BTreeSet<Key>,
-    /// The first and the last revision of each copy, with its id.
+    /// `(revision, copy id)` for the first and last revision of each copy.
     revisions: BTreeSet<(u64, u64)>,
     sum: u64,
 }
 
-/// The value of `left` when a copy was made, and an id.
+/// The value of `Copies::left` when a copy was made, and the copy's id.
 type Key = (u64, u64);
 
 /// Keeps a copy registered until this guard is dropped.
@@ -52,7 +52,7 @@ pub(crate) struct Held {
     copies: Arc<Copies>,
     key: Key,
     revisions: [u64; 2],
-    /// The copy pins at most `changed` minus this value. 0 for a copy with history.
+    /// `Copies::changed` when the copy was made, or 0 if it includes history. It pins at most the increase since then.
     changed_before: u64,
     bytes: u64,
 }
@@ -97,13 +97,13 @@ impl Copies {
         self.state().all.is_empty()
     }
 
-    /// No copy has a revision outside this range.
+    /// The range of revisions spanned by all copies.
     pub(super) fn revisions(&self) -> RangeInclusive<u64> {
         self.oldest.load(Relaxed)..=self.newest.load(Relaxed)
     }
 
-    /// Records freed bytes, and the part of them that was current at one of the [`revisions`](Self::revisions).
-    /// `history` is the size of the changes that remain.
+    /// Records that the store freed `all` bytes, of which `old` were current at one of the copies'
+    /// [`revisions`](Self::revisions). `history` is the size of the remaining history.
     pub(super) fn add_freed(&self, (all, old): (u64, u64), history: u64) {
         let freed = self.freed.fetch_add(all, Relaxed) + all;
         self.changed.store(freed + history, Relaxed);
@@ -144,7 +144,7 @@ impl Copies {
 }
 
 impl Held {
-    /// Whether the copies are large, and this one is old enough to be the cause.
+    /// Whether the pinned total is *large* (see the module docs), and this copy is old enough to be the cause.
     pub(crate) fn is_large(&self) -> bool {
         self.exceeds(self.copies.limit().min(self.copies.share.load(Relaxed)) / 2)
     }

@@ -23,8 +23,8 @@ const BYTES_PER_COST: u64 = 1024;
 /// Hashing a value is this many times as fast as copying it.
 const HASH_SPEED: u64 = 8;
 
-/// A write hashes the value that it replaces. The estimate ignores this while all long values together have at
-/// most this size, which saves a search for each put.
+/// A write hashes the value that it replaces. While large values total no more than this, the estimate ignores that cost,
+/// which saves a lookup per put.
 const IGNORED_LONG_BYTES: u64 = 16 << 20;
 
 /// Comparing this many permissions or sessions costs as much as visiting one key.
@@ -33,13 +33,13 @@ const COMPARISONS_PER_COST: u64 = 64;
 /// The cost of removing a session with the maximum number of replies.
 const SESSION_COST: u64 = 8;
 
-/// A [wide transaction](Transaction::encode_wide) above this size always counts as slow, because even parsing it can be.
+/// A [wide transaction](Transaction::encode_wide) above this size is assumed slow, since parsing alone may take long.
 const WIDE_BYTES: usize = 16 << 10;
 
-/// One batch opens fewer sessions, and grants fewer leases, than this.
+/// An upper bound on the sessions opened, or leases granted, in one batch.
 const MAX_IN_BATCH: u64 = 2048;
 
-/// The number of compacted changes that a compaction removes from memory, on the loop and on another thread.
+/// How many changes a compaction frees at once, on the consensus thread and on a background thread respectively.
 pub(super) const RELEASED_ON_LOOP: usize = 1024;
 pub(super) const RELEASED_IN_BACKGROUND: usize = 8192;
 
@@ -61,7 +61,7 @@ pub(super) fn of_entry(state: &State, entry: &EntryRef<'_>, saves_access: bool) 
         Command::RevokeLease { lease } => estimate.end_leases([*lease]).cost(),
         Command::ExpireLeases { leases, .. } => estimate.end_leases(leases.iter().map(|(id, _)| *id)).cost(),
         Command::SetDeadlines { deadlines, .. } => deadlines.len() as u64,
-        // The store searches a free id from the index on. Earlier entries of the batch can fill the gaps.
+        // The store scans for a free id, starting at the log index. Earlier entries in the batch may take free ids.
         Command::GrantLease { lease: 0, .. } => {
             let end = entry.id.index.0 + 2 * LONG_COST + MAX_IN_BATCH;
             keys.leases.iter_from(entry.id.index.0).take_while(|lease| lease.id < end).count() as u64 / 2
@@ -80,13 +80,13 @@ pub(super) fn of_entry(state: &State, entry: &EntryRef<'_>, saves_access: bool) 
     cost.max(1 + u64::from(depends_on_keys))
 }
 
-/// Whether a transaction that changes nothing costs less than [`LONG_COST`].
+/// Whether a read-only transaction costs less than [`LONG_COST`].
 pub(super) fn is_quick(keys: &Keys, transaction: &Transaction<'_>) -> bool {
     Estimate { only_reads: true, ..Estimate::new(keys, LONG_COST) }.transaction(transaction).cost()
         < LONG_COST
 }
 
-/// Whether a transaction that changes nothing stays within [`TINY_KEYS`] and [`TINY_BYTES`].
+/// Whether a read-only transaction stays within [`TINY_KEYS`] and [`TINY_BYTES`].
 pub(super) fn is_tiny(keys: &Keys, transaction: &Transaction<'_>) -> bool {
     let mut estimate = Estimate { only_reads: true, ..Estimate::new(keys, TINY_KEYS as u64 + 1) };
     estimate.transaction(transaction);
@@ -94,9 +94,9 @@ pub(super) fn is_tiny(keys: &Keys, transaction: &Transaction<'_>) -> bool {
 }
 
 impl Store {
-    /// Returns an upper estimate of the existing keys that the comparisons and reads of a transaction visit, in
-    /// O(log n) for each range. Only the larger branch counts, and writes do not count. Each KiB of compared values
-    /// counts as another key. For an order by value, that part comes from a sample.
+    /// Conservatively estimates how many existing keys a transaction's comparisons and reads visit, in O(log n) per
+    /// range. Includes only the costlier branch, and ignores writes. Each KiB of compared values counts as one more key;
+    /// when sorting by value, value sizes are sampled.
     pub(crate) fn visits(&self, transaction: &Transaction<'_>) -> u64 {
         let keys = &self.state.keys;
         let compared = transaction.compare.iter().map(|comparison| {
@@ -117,7 +117,7 @@ impl Store {
         compared.sum::<u64>() + of_branch(&transaction.then).max(of_branch(&transaction.or_else))
     }
 
-    /// Like [`visits`](Self::visits), for the keys that the transaction itself writes. Both branches count.
+    /// Like [`visits`](Self::visits), but for reads of keys that the transaction itself writes. Includes both branches.
     pub(crate) fn visits_of_own_keys(transaction: &Transaction<'_>) -> u64 {
         let (mut written, mut reads, mut open) = (Vec::new(), Vec::new(), vec![transaction]);
         while let Some(Transaction { then, or_else, .. }) = open.pop() {
@@ -143,7 +143,7 @@ impl Store {
         reads.into_iter().map(visits).sum()
     }
 
-    /// Returns an upper estimate of the bytes of values that a transaction copies. Both branches count.
+    /// Returns an upper bound on the value bytes that a transaction copies. Includes both branches.
     pub(crate) fn copied_bytes(&self, transaction: &Transaction<'_>) -> u64 {
         let (mut by_key, mut open) = (BTreeMap::<&[u8], (u64, u64)>::new(), vec![transaction]);
         while let Some(Transaction { then, or_else, .. }) = open.pop() {
@@ -165,7 +165,7 @@ impl Store {
             .sum()
     }
 
-    /// Returns the length of the values that a transaction would return now. The call can take as long as the transaction.
+    /// Returns the size of the values that a transaction would return now. May be as slow as running the transaction.
     pub(crate) fn result_length(&self, transaction: &Transaction<'_>) -> Length {
         transaction::result_length(&self.state.keys, transaction)
     }
@@ -175,13 +175,13 @@ impl Store {
         is_quick(&self.state.keys, transaction)
     }
 
-    /// Returns the cost of renewing a lease, with the check of the user's permissions.
+    /// Returns the cost of renewing a lease, including the permission check.
     pub(crate) fn renewal_cost(&self, user: UserId, lease: u64) -> u64 {
         1 + lease_check_cost(&self.state.keys, self.access().check_steps(user), lease)
     }
 }
 
-/// The check of a lease visits at most one key for each permission.
+/// The cost of a lease's permission check, which visits at most one key per permission.
 fn lease_check_cost(keys: &Keys, check_steps: u64, lease: u64) -> u64 {
     match check_steps {
         0 => 0,
@@ -202,7 +202,7 @@ fn stops_after(query: &RangeQuery) -> Option<u64> {
     stops.then_some(query.limit.into())
 }
 
-/// Returns the number of keys that a query visits at most, if it stops after `limit` existing keys.
+/// Returns the maximum number of keys that a query visits, if it stops after `limit` existing keys.
 fn range_visits(keys: &Keys, query: &RangeQuery, limit: Option<u64>) -> u64 {
     let (live, gone) = keys.count_visited(range_of(query), query.revision);
     // At an earlier revision, the query also visits the keys that did not exist then.
@@ -215,7 +215,7 @@ struct Estimate<'a> {
     keys: &'a Keys,
     /// The estimate stops at this number of visits.
     max: u64,
-    /// Whether nothing changes before the reads. Otherwise the keys within the limit of a range are unknown.
+    /// Whether the transaction is read-only. If not, writes may change which keys fall within a range's limit.
     only_reads: bool,
     /// See [`Access::check_steps`](super::Access::check_steps).
     check_steps: u64,
@@ -252,7 +252,7 @@ impl<'a> Estimate<'a> {
         self.keys.long_bytes > IGNORED_LONG_BYTES
     }
 
-    /// Adds an operation that visits `count` keys. Returns whether the estimate continues.
+    /// Adds an operation that visits `count` keys. Returns `false` once `max` is reached.
     fn visit(&mut self, count: u64) -> bool {
         self.visits += count.max(1) + self.check_steps / COMPARISONS_PER_COST;
         !self.has_stopped()

@@ -13,22 +13,22 @@ use smallvec::SmallVec;
 /// The position of the flags in an encoded envelope.
 const FLAGS_AT: usize = 1;
 
-/// The client needs each range of a transaction in one piece, and accepts long results.
+/// Flag: the client accepts large results, and needs each range in the transaction returned in full.
 const WHOLE_RESULTS: u8 = 1;
 
 /// The entry carries the wall-clock time of its proposal, which only the continuous backup reads.
 const WALL_TIME: u8 = 2;
 
-/// The longest part of a payload before its command.
+/// The maximum size of the payload header that precedes the command.
 pub(crate) const MAX_HEAD_BYTES: usize = ENVELOPE_BYTES + size_of::<u64>();
 
-/// The lowest cluster version that knows the flags.
+/// The first cluster version that supports envelope flags.
 pub(crate) const VERSION_2: u32 = 2;
 
-/// The lowest cluster version with wide transactions, the order of changes, and alarms.
+/// The first cluster version with alarms, changes in operation order, and [wide](Command::is_wide) transactions.
 pub(crate) const VERSION_3: u32 = 3;
 
-/// The lowest cluster version with times in entries, and with format 2 of the continuous backup.
+/// The first cluster version with wall-clock timestamps in entries, and with continuous backup format 2.
 pub(crate) const VERSION_5: u32 = 5;
 
 /// A decoded entry.
@@ -70,7 +70,7 @@ pub(super) fn command_of(payload: &[u8]) -> Option<&[u8]> {
     payload.get(if payload.get(FLAGS_AT)? & WALL_TIME == 0 { ENVELOPE_BYTES } else { MAX_HEAD_BYTES }..)
 }
 
-/// Encodes the part of a payload before its command.
+/// Encodes the payload header that precedes the command.
 pub(crate) fn encode_head(
     envelope: &Envelope,
     wants_whole_results: bool,
@@ -87,10 +87,10 @@ pub(crate) fn encode_head(
     bytes
 }
 
-/// The times in an entry.
+/// An entry's timestamps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stamps {
-    /// 0 if the entry has none.
+    /// The cluster time, or 0 if the entry has none.
     pub(crate) cluster_micros: u64,
     pub(crate) wall_ms: Option<u64>,
 }

@@ -59,7 +59,7 @@ impl Export {
         &self.store
     }
 
-    /// Visits the versions at the start of the history, and then the history, in ascending order of their revisions.
+    /// Visits the versions that were current when the history starts, then every later change, in revision order.
     pub(crate) fn visit(&self, mut visit: impl FnMut(Record<'_>) -> io::Result<()>) -> io::Result<()> {
         let history = self.store.state.keys.history().map(|change| &change.new);
         prefetch::in_groups(self.base.iter().chain(history), |group| {
@@ -69,7 +69,7 @@ impl Export {
         })
     }
 
-    /// Writes a snapshot without the records that [`visit`](Self::visit) gives.
+    /// Writes a snapshot that omits the records produced by [`visit`](Self::visit).
     pub(crate) fn write_without_keys(&self, out: &mut impl Write) -> io::Result<()> {
         let keys = &self.store.state.keys;
         let changes = keys.count_changes_after(keys.history_start());
@@ -82,7 +82,7 @@ impl Export {
     }
 }
 
-/// Returns the versions at the start of the history, sorted by revision. The list takes 8 bytes for each key.
+/// Returns the versions that were current when the history starts, sorted by revision. Uses 8 bytes per key.
 fn base(keys: &Keys) -> Vec<Version> {
     let start = keys.history_start();
     let mut base = Vec::with_capacity(keys.len() as usize + keys.count_changes_after(start));
@@ -93,20 +93,20 @@ fn base(keys: &Keys) -> Vec<Version> {
     base
 }
 
-/// Rebuilds a store from the two parts of an [`Export`].
+/// Rebuilds a store from an [`Export`]'s key records and its keyless snapshot.
 pub(crate) struct Import<'a> {
     restored: Restored,
     rest: Records<'a>,
 }
 
 impl<'a> Import<'a> {
-    /// `without_keys` has the bytes of [`Export::write_without_keys`].
+    /// `without_keys` must supply the output of [`Export::write_without_keys`].
     pub(crate) fn new(without_keys: &'a mut dyn io::Read, keep: Keep) -> Result<Self, RestoreError> {
         let mut rest = Records::new(without_keys);
         Ok(Self { restored: Restored::new(&rest.next()?, keep)?, rest })
     }
 
-    /// Adds the next record. Returns `None` if it does not fit into the history.
+    /// Adds the next record. Returns `None` if it is inconsistent with the history so far.
     pub(crate) fn add(&mut self, record: Record<'_>) -> Option<()> {
         match record {
             Record::Put(pair) => self.restored.add_version(pair),
@@ -120,14 +120,14 @@ impl<'a> Import<'a> {
 }
 
 impl Store {
-    /// The changes of the newest revision, as far as the history has them.
+    /// The changes in the newest revision, if they are still in the history.
     pub(crate) fn newest_changes(&self) -> impl Iterator<Item = Record<'_>> {
         let keys = &self.state.keys;
         keys.changes_as_made(keys.revision().max(keys.history_start() + 1), 0)
             .map(|change| Record::of(&change.new))
     }
 
-    /// The largest drop in the size of the live data within the history, as the quota counts it.
+    /// The largest peak-to-trough drop in live data size within the history, measured as for the quota.
     pub(crate) fn largest_fall(&self) -> u64 {
         let size = |version: &Version| match version.is_tombstone() {
             true => 0,
@@ -142,7 +142,7 @@ impl Store {
         largest
     }
 
-    /// Whether both have the same users, roles and leases.
+    /// Whether both stores have the same users, roles and leases.
     pub(crate) fn has_same_users_and_leases(&self, other: &Self) -> bool {
         let lasting = |lease: super::Lease| (lease.id, lease.granted);
         self.state.access_sum.get() == other.state.access_sum.get()
@@ -155,7 +155,7 @@ impl Store {
         Some(restored.cluster_time())
     }
 
-    /// Whether all members of the cluster read a backup in etcd's format without a loss.
+    /// Whether every member can restore an etcd-format backup without losing information.
     pub(crate) const fn allows_etcd_format(&self) -> bool {
         self.state.cluster_version >= SENDS_ETCD_FORMAT
     }

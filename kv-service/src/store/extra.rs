@@ -17,12 +17,12 @@ const VERSION: u8 = 1;
 const RAISE_ALARM: u8 = 14;
 const CLEAR_ALARM: u8 = 15;
 
-/// A command of cluster version 3. It needs all permissions, and belongs to no session.
+/// An alarm command, added in cluster version 3. It requires root permissions, and is not part of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExtraCommand {
     /// An operator's alarm replaces an automatic one, but not the reverse.
     RaiseAlarm(Alarm),
-    /// An automatic command clears only an automatic alarm.
+    /// With `is_automatic` set, this does not clear an alarm raised by an operator.
     ClearAlarm(Alarm),
 }
 
@@ -36,7 +36,7 @@ impl ExtraCommand {
         alarm.encode(out);
     }
 
-    /// Returns `None` for anything else, which is left to `Command`'s decoder.
+    /// Decodes an alarm command. Returns `None` for other commands, which are left to `Command`'s decoder.
     pub(crate) fn parse(command: &[u8]) -> Option<Self> {
         let [VERSION, kind @ (RAISE_ALARM | CLEAR_ALARM), body @ ..] = command else { return None };
         let mut reader = Reader::new(body);

@@ -16,20 +16,20 @@ use raft_core::block::{Block, EntryRef};
 use super::keys::Keys;
 use super::{Activity, Content, Entry, Store, parse};
 
-/// A deletion that needs at most this much memory never waits, so that an operator can always make room.
+/// Deletions that need at most this much memory are never deferred, so that an operator can always free space.
 const SMALL_DELETION_BYTES: u64 = 256 << 10;
 
-/// The time between two checks of a load that waits for memory.
+/// The polling interval while a snapshot load is waiting for memory.
 const LOAD_PAUSE: Duration = Duration::from_millis(10);
 
-/// The sizes of a store, in the bytes that the quota counts.
+/// A store's size in bytes, measured as for the quota.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Footprint {
     /// The keys, values and leases.
     pub(crate) live: u64,
     /// The history, including compacted changes that are not freed yet.
     pub(crate) history: u64,
-    /// The memory that a deletion of all keys adds until it is compacted.
+    /// The extra memory that deleting every key would use until the next compaction.
     pub(crate) deletion: u64,
 }
 
@@ -45,14 +45,14 @@ pub(crate) struct MemoryState {
     live: AtomicU64,
     history: AtomicU64,
     deletion: AtomicU64,
-    /// The memory that the store may still take.
+    /// The store's remaining memory budget.
     free: AtomicI64,
     is_waiting: AtomicBool,
-    /// The bytes that the store has read of the snapshot that it loads.
+    /// Bytes read so far from the snapshot being loaded.
     loaded: AtomicU64,
     /// The total size of the large results that this node's clients are waiting for.
     awaited: AtomicUsize,
-    /// Whether the store builds long results only up to that length.
+    /// Whether the store skips building large results that exceed `awaited`.
     builds_only_awaited: AtomicBool,
 }
 
@@ -92,12 +92,12 @@ impl MemoryState {
         self.free.store(bytes, Relaxed);
     }
 
-    /// The memory that one deletion may take.
+    /// The memory budget for a single deletion.
     pub(crate) fn for_deletion(&self) -> u64 {
         self.free.load(Relaxed).max(0).cast_unsigned().max(SMALL_DELETION_BYTES)
     }
 
-    /// Whether an entry or a snapshot waits for memory.
+    /// Whether an entry or a snapshot load is waiting for memory.
     pub(crate) fn is_waiting(&self) -> bool {
         self.is_waiting.load(Relaxed)
     }
@@ -118,13 +118,13 @@ impl MemoryState {
         self.builds_only_awaited.store(true, Relaxed);
     }
 
-    /// The length up to which the store builds long results.
+    /// The size limit for the large results that the store builds.
     pub(super) fn awaited_bytes(&self) -> usize {
         if self.builds_only_awaited.load(Relaxed) { self.awaited.load(Relaxed) } else { usize::MAX }
     }
 }
 
-/// Makes the store build results of this length, until the value is dropped.
+/// A guard that tells the store that a local client is waiting for a result of up to `bytes` bytes.
 #[derive(Debug)]
 pub(crate) struct Awaited {
     activity: Arc<Activity>,
@@ -153,7 +153,7 @@ pub(super) struct Paced<'a> {
 impl<'a> Paced<'a> {
     pub(super) fn new(reader: &'a mut dyn Read, memory: &'a MemoryState) -> Self {
         memory.loaded.store(0, Relaxed);
-        // No compaction can shrink a store that is still loading.
+        // Report no history, because compaction cannot shrink a store that is still loading.
         memory.history.store(0, Relaxed);
         Self { reader, memory }
     }
@@ -202,13 +202,14 @@ impl Store {
         self.state.access.rights(user)?.command(command, &self.state.keys.leases)
     }
 
-    /// Whether a leader may propose the deletions of a command. The memory can shrink until the node applies them.
+    /// Whether the leader has enough memory to propose the command's deletions. Leaves headroom, because free memory may
+    /// shrink before they are applied.
     pub(crate) fn can_delete(&self, command: &Command<'_>) -> bool {
         let available = self.state.activity.memory.for_deletion();
         self.state.keys.deletion_bytes() <= available || self.deletion_bytes(command) <= available / 2
     }
 
-    /// Estimates the memory that the deletions of a command add until they are compacted.
+    /// Estimates the extra memory that a command's deletions use until they are compacted.
     pub(crate) fn deletion_bytes(&self, command: &Command<'_>) -> u64 {
         let keys = &self.state.keys;
         let of_lease = |lease: u64| keys.leases.key_count(lease) as u64;
@@ -222,7 +223,7 @@ impl Store {
     }
 }
 
-/// The keys in the deleted ranges of both branches.
+/// Counts the keys covered by range deletes in both branches.
 fn deleted_by(keys: &Keys, transaction: &Transaction<'_>) -> u64 {
     let count = |operation: &Operation<'_>| match operation {
         Operation::Delete(Delete { keys: Selection::Range(range), .. }) => keys.count_visited(*range, 0).0,

@@ -20,14 +20,14 @@
 //!   4 reply    session u64 | sequence u64 | revision u64 | outcome [17]
 //! 255 end      keys u64 | sessions u64 | replies u64 | sum of the hashes of all other records u128
 //! ```
-//! Both formats have the same version bytes, but the bytes still tell them apart. The kind of an
-//! entry of format 0 lies where format 1 has the highest byte of the cluster time, which is 0 for
-//! the first 2,000 years of a cluster. The header of a snapshot has three numbers instead of four.
+//! Formats 0 and 1 use the same version bytes, but can still be told apart. A format 0 entry has its nonzero kind where
+//! format 1 has the top byte of the cluster time, which is 0 for a cluster's first 2,000 years. A format 0 snapshot
+//! header has three numbers instead of four.
 //!
-//! Invariant (one state): the state after an entry of format 0 is the same on all nodes, whether a node
-//! has applied the entry or restored a snapshot. A snapshot of format 0 has no history, so each entry
-//! compacts the history. Its cached replies have other codes, so a session keeps only their revisions.
-//! These replies only detect duplicates in the log, because the clients of format 0 cannot connect.
+//! Invariant (one state): after a format 0 entry, all nodes have the same state, whether they applied the entry or
+//! restored a snapshot. Format 0 snapshots have no history, so applying a format 0 entry also compacts the history. Their
+//! cached replies use different outcome codes, so sessions keep only each reply's revision. That is enough to detect
+//! duplicates in the log, and format 0 clients can no longer connect.
 
 #[cfg(test)]
 mod tests;
@@ -51,23 +51,23 @@ use super::{Applied, record};
 /// The position of a command's version and kind in an entry.
 const COMMAND_AT: usize = 34;
 
-/// The length of the body of a snapshot's header, in bytes.
+/// The size of a snapshot header's body.
 const HEADER_BYTES: usize = 24;
 
-/// The limits with which the entries were first applied. Today's limits would give other results.
+/// The limits in force when these entries were first applied. The current limits would give different results.
 const MAX_VALUE_BYTES: usize = 1 << 20;
 const MAX_SESSIONS: u64 = 10_000;
 
-/// An entry of format 0, expressed as a current command.
+/// A format 0 entry, translated into a current command.
 pub(crate) struct Entry<'a> {
     pub(crate) envelope: Envelope,
     pub(crate) command: Command<'a>,
-    /// The maximum number of keys that the delete of a range removes.
+    /// The maximum number of keys that a range delete removes.
     pub(crate) limit: Option<u32>,
 }
 
 impl<'a> Entry<'a> {
-    /// Decodes an entry. Returns `None` if the entry does not have format 0.
+    /// Decodes an entry. Returns `None` if it is not in format 0.
     #[inline]
     pub(crate) fn parse(payload: &'a [u8]) -> Option<Self> {
         match payload.split_at_checked(COMMAND_AT)? {
@@ -93,7 +93,7 @@ impl<'a> Entry<'a> {
         body.rest().is_empty().then_some(Self { envelope, command, limit })
     }
 
-    /// Applies the entry with the result that it had when it was written.
+    /// Applies the entry with its original format 0 semantics.
     pub(super) fn apply(&self, state: &mut State, id: EntryId) -> Applied {
         state.cluster_time = state.cluster_time.max(self.envelope.cluster_time_micros);
         let tag = self.envelope.tag;
@@ -185,7 +185,7 @@ fn expectation(body: &mut Reader<'_>) -> Option<Vec<(Relation, Target<'static>)>
     Some(match body.u8()? {
         0 => Vec::new(),
         1 => vec![(Relation::Equal, Target::Version(0))],
-        // In format 0, a missing key has no revision, not even 0.
+        // Also require the key to exist: in format 0, a missing key matches no revision, not even 0.
         2 => {
             vec![(Relation::Greater, Target::Version(0)), (Relation::Equal, Target::ModRevision(body.u64()?))]
         }
@@ -207,7 +207,7 @@ pub(crate) fn is_snapshot(reader: &mut dyn std::io::Read) -> bool {
     Records::new(reader).next().is_ok_and(|first| is_header(&first))
 }
 
-/// Reads the snapshot that consists of the header `first` and of `records`.
+/// Reads a snapshot from its header, `first`, and the remaining `records`.
 pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, RestoreError> {
     let header = numbers(&first.body).filter(|all: &[u64; 3]| are_reachable(&all[..2]));
     let [applied, revision, cluster_time] = header.ok_or_else(|| first.unfit("the header"))?;

@@ -21,14 +21,14 @@ pub(crate) fn empty_store(cluster_version: u32) -> Store {
     Store::with_state(State { cluster_version, ..State::default() })
 }
 
-/// `payloads` is not empty.
+/// Builds a block starting at index `first`. Panics if `payloads` is empty.
 pub(crate) fn block(first: u64, payloads: &[impl AsRef<[u8]>]) -> Block {
     let mut block = BlockBuilder::new();
     payloads.iter().for_each(|payload| block.push(EntryKind::Normal, &[payload.as_ref()]));
     block.finish(LogIndex(first), Term(1)).expect("the block has an entry")
 }
 
-/// Returns the payloads of three logs: with keys, with leases, and with users. Each put has this value.
+/// Returns the payloads of three sample logs, which exercise keys, leases and users. Every put writes `value`.
 pub(crate) fn logs(value: &[u8]) -> [Vec<Vec<u8>>; 3] {
     let (one, keys) =
         (|operation| Command::Transaction(Transaction::of(operation)), Keys::Range(KeyRange::default()));

@@ -7,8 +7,8 @@ use xxhash_rust::xxh3::xxh3_128;
 /// The hash of a set of records: the sum of their XXH3-128 hashes, modulo 2¹²⁸. This sum does not
 /// depend on the order of the records.
 ///
-/// Adding or removing a record requires only the hash of that record. The hash detects bugs and
-/// corruption, but not data that was constructed to have the same hash.
+/// Adding or removing a record requires only that record's hash. The sum detects bugs and corruption, but not deliberate
+/// collisions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HashSum(u128);
 
@@ -48,7 +48,7 @@ impl HashSum {
 impl Add for HashSum {
     type Output = Self;
 
-    /// The hash of the union of two sets without common records.
+    /// The hash of the union of two disjoint sets.
     fn add(self, other: Self) -> Self {
         Self(self.0.wrapping_add(other.0))
     }

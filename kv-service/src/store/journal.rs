@@ -29,7 +29,7 @@ use crate::store::wall_clock::WallClock;
 /// The default size limit of a journal, which determines how long a target outage can last without a gap in the backup.
 pub(crate) const MAX_JOURNAL_BYTES: usize = 64 << 20;
 
-/// A segment ends when it has this size. Its buffer is then at most 8 MiB long, unless one batch is longer than the rest.
+/// The size at which a segment is closed. This keeps its buffer within 8 MiB, unless the last batch exceeds 1 MiB.
 const MAX_SEGMENT_BYTES: usize = 7 << 20;
 
 const LATE: u64 = 1 << 63;
@@ -42,7 +42,7 @@ pub(crate) struct Moment {
     /// The last applied entry.
     pub(crate) index: u64,
     pub(crate) revision: u64,
-    /// A time at which that entry was the last one, in milliseconds since 1970.
+    /// A time at which `index` was the last applied entry, in milliseconds since 1970.
     pub(crate) time_ms: u64,
 }
 
@@ -55,13 +55,13 @@ impl Moment {
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) time_ms: u64,
-    /// Whether the entries can be much older than this time.
+    /// Whether the entries may be much older than `time_ms`.
     pub(crate) is_late: bool,
     pub(crate) block: Block,
 }
 
-/// The state hash of a store whose secret is zero. The users and roles are too expensive to hash after each batch, so
-/// that part waits until the hash is needed.
+/// The state hash with the secret zeroed. Users and roles are too expensive to hash after every batch, so they are hashed
+/// on demand.
 #[derive(Clone, Debug)]
 struct LazyHash {
     other_hash: u128,
@@ -94,7 +94,7 @@ pub(crate) struct Segment<R = Bytes> {
 }
 
 impl Segment {
-    /// The state hash at the end of the segment, for a store whose secret is zero.
+    /// The state hash at the end of the segment, with the secret zeroed.
     pub(crate) fn hash(&self) -> u128 {
         self.hash.get()
     }
@@ -105,7 +105,7 @@ impl Segment {
             return self;
         }
         let mut records = Vec::new();
-        // A store never applies the entries that `decode` refuses, because no leader proposes them.
+        // Decoding cannot fail here: `decode` rejects only entries that no leader proposes.
         for Record { time_ms, is_late, block } in decode(self.records).unwrap_or_default() {
             if block.last_index().0 >= first {
                 let rest = block.slice(block.first_index().max(LogIndex(first)), block.last_index());
@@ -116,7 +116,7 @@ impl Segment {
     }
 }
 
-/// The journal no longer has the entry.
+/// The requested entry was already dropped from the journal.
 #[derive(Debug)]
 pub(crate) struct Dropped;
 
@@ -128,12 +128,12 @@ pub(crate) struct Journal {
     max_bytes: usize,
 }
 
-/// Invariant: the segments follow `start` and each other without a gap, and `open` comes last.
+/// Invariant: the segments are contiguous from `start`, and `open` comes last.
 #[derive(Debug, Default)]
 struct Segments {
     /// The index before the first segment, and the state hash there.
     start: Option<(u64, LazyHash)>,
-    /// Each segment with its memory.
+    /// Closed segments, each with its memory use in bytes.
     closed: VecDeque<(Segment, usize)>,
     closed_bytes: usize,
     open: Option<Segment<Vec<u8>>>,
@@ -182,7 +182,7 @@ impl Journal {
         self.segments.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts again if the node has loaded a snapshot. `state` is the one before the next batch.
+    /// Resets the journal if the node has loaded a snapshot. `state` is the state before the next batch.
     pub(super) fn prepare(&self, state: &State) {
         let mut segments = self.segments();
         if segments.start.is_none() || segments.last != state.applied.0 {
@@ -197,7 +197,7 @@ impl Journal {
         }
     }
 
-    /// Adds a batch. `state` is its result.
+    /// Appends a batch. `state` is the state after applying it.
     pub(super) fn record(&self, batch: &[Block], state: &State) {
         if batch.is_empty() {
             return;
@@ -236,12 +236,12 @@ impl Journal {
         }
     }
 
-    /// From now on, the node applies each entry soon after its commit.
+    /// Marks the node as caught up: from now on, it applies each entry soon after the entry commits.
     pub(crate) fn set_caught_up(&self) {
         self.segments().has_caught_up = true;
     }
 
-    /// The index of the oldest entry that the journal has, or will have.
+    /// The index of the oldest entry in the journal, or of the next entry if the journal is empty.
     pub(crate) fn first(&self) -> u64 {
         self.segments().start.as_ref().map_or(0, |(index, _)| *index) + 1
     }
@@ -251,7 +251,7 @@ impl Journal {
         self.segments().last
     }
 
-    /// The last index of the last batch with a command.
+    /// The last index of the most recent batch that contained a command.
     pub(crate) fn last_command(&self) -> u64 {
         self.segments().last_command
     }
@@ -266,15 +266,15 @@ impl Journal {
         start.filter(|(before, _)| before + 1 == index).map(|(_, hash)| hash.get())
     }
 
-    /// If the entries from `index` on fill a segment, returns the index of its last entry.
+    /// Returns the last index of the newest closed segment, if that segment is full and ends at or after `index`.
     pub(crate) fn full_until(&self, index: u64) -> Option<u64> {
         let segments = self.segments();
         let is_full = |segment: &Segment| index <= segment.last && segment.records.len() >= MAX_SEGMENT_BYTES;
         segments.closed.back().filter(|(segment, _)| is_full(segment)).map(|(segment, _)| segment.last)
     }
 
-    /// Returns the entries from `index` to the end of their segment, and closes it. Returns `None` if the entry is not
-    /// applied yet.
+    /// Returns the entries from `index` to the end of their segment, closing the segment if it is open. Returns `None` if
+    /// `index` has not been applied yet.
     pub(crate) fn segment(&self, index: u64) -> Result<Option<Segment>, Dropped> {
         let mut segments = self.segments();
         if index > segments.last {
@@ -292,7 +292,7 @@ impl Journal {
 }
 
 fn append(records: &mut Vec<u8>, time: u64, block: &Block) {
-    // A capacity that is a power of two stays below the bound of `MAX_SEGMENT_BYTES`.
+    // Grow to a power of two, so that the buffer stays within the 8 MiB described at `MAX_SEGMENT_BYTES`.
     let needed = records.len() + 8 + block.header().encoded_len() + block.encoded_bytes();
     records.reserve_exact(needed.next_power_of_two() - records.len());
     records.extend_from_slice(&time.to_le_bytes());
@@ -316,7 +316,7 @@ pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Record>, Box<dyn Error + Se
     Ok(records)
 }
 
-/// Refuses a skip after which the revision could overflow. The store does not check it, because no leader proposes it.
+/// Rejects a `SkipRevisions` that risks revision overflow. The store has no such check, as no leader proposes one.
 fn check_skip(entry: &EntryRef<'_>) -> Result<(), String> {
     match (entry.kind, other_command(entry.payload)) {
         (EntryKind::Normal, Some(Command::SkipRevisions { to })) if i64::try_from(to).is_err() => {
@@ -333,7 +333,7 @@ fn secret_of(entry: &EntryRef<'_>) -> Option<[u8; 32]> {
     }
 }
 
-/// Returns a block that has only this entry, without its secret.
+/// Returns a block containing only this entry, with its secret zeroed.
 fn blanked(entry: &EntryRef<'_>) -> Block {
     let mut payload = entry.payload.to_vec();
     let place = |secret: [u8; 32]| entry.payload.windows(secret.len()).position(|bytes| bytes == secret);
@@ -345,7 +345,7 @@ fn blanked(entry: &EntryRef<'_>) -> Block {
     block.finish(entry.id.index, entry.id.term).expect("the block has an entry")
 }
 
-/// Returns `None` if there is no secret.
+/// Returns a copy with the secret zeroed, or `None` if there is no secret.
 fn without_secret(access: &Access) -> Option<Access> {
     access.secret()?;
     let mut access = access.clone();
@@ -359,7 +359,7 @@ impl Store {
         Self { journal, ..self }
     }
 
-    /// Turns a copy of the store into the state that the later records of the journal continue.
+    /// Zeroes the secret in a copy of the store, so that later journal records can be replayed on top of it.
     pub(crate) fn without_secret(mut self) -> Self {
         if let Some(access) = without_secret(&self.state.access) {
             self.state.set_access(access);

@@ -43,13 +43,13 @@ const FIRST_REVISION: u64 = 1;
 /// The estimated memory overhead of each key and each lease, in bytes.
 pub(crate) const KEY_BYTES: u64 = 100;
 
-/// The memory of a tombstone with its change and its place in the tree, besides the key.
+/// The memory overhead of a deleted key: its tombstone, history entry and tree slot, excluding the key bytes.
 const DELETED_KEY_BYTES: u64 = 144;
 
 /// A version is *long* if it has more bytes than this.
 const LONG_BYTES: u64 = 16 << 10;
 
-/// The number of values from which the mean length in a range is estimated.
+/// The sample size for estimating the mean value length in a range.
 const SAMPLED: usize = 32;
 
 /// All keys with their versions, history and leases. A clone takes constant time: both copies share
@@ -69,7 +69,7 @@ pub(super) struct Keys {
     pub(super) leases: Leases,
     bytes: u64,
     key_bytes: u64,
-    /// The size of the long versions.
+    /// The total size of the versions larger than `LONG_BYTES`.
     pub(super) long_bytes: u64,
     sum: HashSum,
 }
@@ -100,8 +100,7 @@ impl Keys {
         self.live.get(key)
     }
 
-    /// Returns the version of `key` at a readable revision. The revision 0 means the newest
-    /// revision.
+    /// Returns the version of `key` at a readable revision. Revision 0 means the newest.
     pub(super) fn get_at(&self, key: &[u8], revision: u64) -> Option<&Version> {
         match revision {
             0 => self.get(key),
@@ -159,9 +158,9 @@ impl Keys {
         newest.map(move |newest| self.changes.version_at(newest, revision))
     }
 
-    /// Returns the number of keys that [`range`](Self::range) returns, or `None` if the count needs
-    /// `max` steps or more. A count takes O(log n) at the newest revision. At an earlier revision,
-    /// it visits the later changes or the keys of the range, whichever are fewer.
+    /// Counts the keys that [`range`](Self::range) would return, or returns `None` if that takes `max` steps or more.
+    /// Counting is O(log n) at the newest revision. At an earlier revision, it scans either the later changes or the keys
+    /// in the range, whichever are fewer.
     pub(super) fn count(&self, range: KeyRange<'_>, after: &[u8], revision: u64, max: usize) -> Option<u64> {
         let bounds = bounds(range, after);
         let live = self.live.count(bounds);
@@ -193,7 +192,7 @@ impl Keys {
         one.into_iter().chain(range.into_iter().flatten())
     }
 
-    /// Returns the numbers of existing and of deleted keys that [`visited`](Self::visited) returns at most.
+    /// Returns upper bounds on the number of live and deleted keys that [`visited`](Self::visited) yields.
     pub(super) fn count_visited(&self, range: KeyRange<'_>, revision: u64) -> (u64, u64) {
         let bounds = bounds(range, &[]);
         (self.live.count(bounds) as u64, if revision == 0 { 0 } else { self.gone.count(bounds) as u64 })
@@ -221,14 +220,14 @@ impl Keys {
         self.changes.count_compacted()
     }
 
-    /// Returns the number of keys that a read of a range visits at most, in O(log n). A read of an
-    /// earlier revision also visits the keys that were deleted after that revision.
+    /// Returns the maximum number of keys that a range read visits, in O(log n). Includes deleted keys, because reads at
+    /// earlier revisions visit them too.
     pub(super) fn count_with_deleted(&self, range: KeyRange<'_>) -> usize {
         self.live.count(bounds(range, &[])) + self.gone.count(bounds(range, &[]))
     }
 
-    /// Returns the last revision that has changed a key in `range`, or 0 if there is none. The
-    /// result may ignore deletions at compacted revisions. Visits all keys of the range.
+    /// Returns the last revision that changed a key in `range`, or 0 if there is none. May ignore deletions at compacted
+    /// revisions. Scans the whole range.
     pub(super) fn last_change(&self, range: KeyRange<'_>) -> u64 {
         let bounds = bounds(range, &[]);
         self.live.range(bounds).chain(self.gone.range(bounds)).map(Version::revision).max().unwrap_or(0)
@@ -292,8 +291,8 @@ impl Keys {
         draft.add(Some(old), tombstone, changed_at)
     }
 
-    /// Like [`delete`](Self::delete), for a stored history. If that history comes from etcd, it lacks the versions that
-    /// the compacted revision has deleted. Returns `None` if the key is missing for another reason.
+    /// Like [`delete`](Self::delete), but for loading a saved history. A key deleted at the compacted revision may be
+    /// missing, because etcd does not keep its last version. Returns `None` if the key is missing in any other case.
     pub(super) fn load_deletion(&mut self, draft: &mut Draft, key: &[u8]) -> Option<()> {
         if self.delete(draft, key).is_some() {
             return Some(());
@@ -305,7 +304,7 @@ impl Keys {
         })
     }
 
-    /// Removes a key that [`load`](Self::load) has added, without a change in the history.
+    /// Removes a key added by [`load`](Self::load), without recording a change in the history.
     pub(super) fn unload(&mut self, key: &[u8]) {
         if let Some(old) = self.live.remove(key) {
             self.replaced(key, Some(&old), None);
@@ -327,8 +326,8 @@ impl Keys {
         self.live.descending((Bound::Unbounded, Bound::Unbounded)).next().map(Version::key)
     }
 
-    /// Removes at most `max` compacted changes from memory. Returns their estimated memory, and the part of it that was
-    /// current at one of the revisions `copied`.
+    /// Frees up to `max` compacted changes. Returns the estimated bytes freed, and how many of those bytes belong to
+    /// versions that were current at a revision in `copied`.
     pub(super) fn release(&mut self, max: usize, copied: RangeInclusive<u64>) -> (u64, u64) {
         self.changes.release(max, copied, |Change { new, .. }| {
             if new.is_tombstone() && self.gone.get(new.key()).map(Version::revision) == Some(new.revision()) {
@@ -342,7 +341,7 @@ impl Keys {
         self.changes_as_made(self.history_start() + 1, 0)
     }
 
-    /// Returns the changes from `revision` on in the order in which they were made, without the first `skipped`.
+    /// Returns the changes from `revision` on in their original order, skipping the first `skipped` changes.
     pub(super) fn changes_as_made(&self, revision: u64, skipped: u64) -> impl Iterator<Item = &Change> {
         self.changes.as_made(revision, skipped)
     }
@@ -413,8 +412,7 @@ impl Keys {
         self.sum
     }
 
-    /// The hash of all keys and their versions at a readable revision. The revision 0 means the
-    /// newest revision.
+    /// The hash of all keys and their versions at a readable revision. Revision 0 means the newest.
     pub(super) fn sum_at(&self, revision: u64) -> HashSum {
         if revision == 0 {
             return self.sum;
@@ -459,7 +457,7 @@ fn bounds<'a>(range: KeyRange<'a>, after: &'a [u8]) -> Bounds<'a> {
     (start, if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end) })
 }
 
-/// Merges two sorted sequences that have no key in common. `order` compares each key with the next one.
+/// Merges two sorted sequences with no key in common. `order` is `Less` for ascending, `Greater` for descending.
 fn merged<'a>(
     left: impl Iterator<Item = &'a Version>,
     right: impl Iterator<Item = &'a Version>,

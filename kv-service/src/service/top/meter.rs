@@ -21,7 +21,7 @@ pub(crate) struct Meter {
     pub(super) connection: Arc<Connection>,
     /// The hashes of the address, without and with the port.
     hashes: [u64; 2],
-    /// Before its first call, the user of the connection is unknown.
+    /// False until the first request, which reveals the connection's user.
     has_called: AtomicBool,
     uncounted_bytes: AtomicU64,
     /// Set by the first watch.
@@ -31,7 +31,7 @@ pub(crate) struct Meter {
 /// Up to this many writes per transaction are attributed to their own prefixes.
 const MAX_COUNTED_WRITES: u32 = 256;
 
-/// Counts as an open watch until it is dropped.
+/// A guard that counts one open watch until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Watching(Arc<Meter>);
 
@@ -50,7 +50,7 @@ impl Meter {
     }
 
     pub(crate) fn count_calls(&self, user: UserId, calls: u64, now: Instant) {
-        // The watches stay attributed to their user after a health check or a request with an expired token.
+        // Keep the last known user, so a health check or an expired token does not change who the watches belong to.
         if user != UserId::NONE {
             self.connection.user.store(user.0, Relaxed);
         }
@@ -59,7 +59,7 @@ impl Meter {
         self.load.count(now, |sketches, period| self.add(sketches, period, user, counts));
     }
 
-    /// The next call or answer counts the bytes, because a request arrives before its user is known.
+    /// Defers counting the bytes until the next request or response, because the user is unknown when they arrive.
     pub(crate) fn count_received(&self, bytes: usize) {
         self.uncounted_bytes.fetch_add(bytes as u64, Relaxed);
     }
@@ -79,7 +79,7 @@ impl Meter {
 
     pub(super) fn count_keys(&self, request: &Request) {
         let (user, now) = (request.context.caller.user, request.context.began);
-        // The node makes some reads for itself, such as that of the current revision.
+        // Skip the node's internal reads, such as reading the current revision.
         let Some(touched) = request.touched.as_ref().filter(|_| user != UserId::CLUSTER) else { return };
         let count = |key: &[u8], writes: u32, bytes: u32| {
             self.count_key(user, now, key, Counts { calls: 1, writes: writes.into(), bytes: bytes.into() });

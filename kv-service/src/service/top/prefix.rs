@@ -4,10 +4,10 @@ use arrayvec::ArrayVec;
 
 use crate::limits::top::{MAX_PREFIX_BYTES, MAX_SEGMENTS_PER_PREFIX, MIN_PREFIX_BYTES};
 
-/// The bytes that end a segment of a key without a slash.
+/// Segment separators for keys that contain no slash.
 const SEPARATORS: &[u8] = b":.-_|#";
 
-/// The first bytes of a key. A copy needs no allocation.
+/// A key prefix, stored inline so that copying it does not allocate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Prefix {
     bytes: [u8; MAX_PREFIX_BYTES],
@@ -43,7 +43,7 @@ pub(super) fn prefixes(key: &[u8]) -> ArrayVec<&[u8], { MAX_SEGMENTS_PER_PREFIX 
         found.insert(0, &key[..at]);
     }
     if found.is_empty() && !key.is_empty() {
-        // The prefix does not end inside a character of UTF-8.
+        // Do not cut the prefix in the middle of a UTF-8 character.
         let end = (start + MIN_PREFIX_BYTES..key.len()).find(|at| key[*at] & 0xc0 != 0x80);
         found.extend(end.map(|end| &key[..end]));
         if number.is_none() || found.is_empty() {

@@ -2,8 +2,8 @@
 
 use std::cmp::Reverse;
 
-/// Keeps the `limit` largest items of each measure, sorted by the first measure. So an item with few calls but many
-/// bytes is not lost.
+/// Keeps the top `limit` items by each measure, so that an item with few requests but many bytes is not lost. The result
+/// is sorted by the first measure.
 pub(super) fn keep_largest<T, const N: usize>(
     items: &mut Vec<T>,
     limit: usize,

@@ -16,7 +16,7 @@ use super::sketch::Counts;
 use super::stored::Stored;
 use crate::store::Access;
 
-/// Why the report lacks the counts of a member.
+/// Why a member's counts are missing from the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Missing {
     Silent,
@@ -26,14 +26,14 @@ pub(super) enum Missing {
 /// A member's name and counts.
 pub(super) type Node = (String, Result<NodeCounts, Missing>);
 
-/// A sum over nodes, whose counts cover different times.
+/// A count and a rate, summed over nodes. Each node's count may cover a different time window.
 #[derive(Clone, Copy, Debug, Default)]
 struct Rate {
     count: u64,
     per_second: f64,
 }
 
-/// The calls, the writes and the bytes of a row.
+/// A row's request, write and byte rates.
 #[derive(Clone, Copy, Debug, Default)]
 struct Rates([Rate; 3]);
 
@@ -42,7 +42,7 @@ struct SourceRow<'a> {
     rates: Rates,
     watches: u64,
     nodes: BTreeSet<&'a str>,
-    /// The reads and writes of each prefix.
+    /// The number of reads and writes per prefix.
     uses: BTreeMap<&'a [u8], u64>,
 }
 
@@ -50,12 +50,12 @@ impl Rates {
     fn add(&mut self, counts: [u64; 3], millis: u64) {
         for (rate, count) in self.0.iter_mut().zip(counts) {
             rate.count += count;
-            // A node that has just started does not turn one call into a high rate.
+            // Divide by at least one second, so a single request to a newly started node does not show as a high rate.
             rate.per_second += count as f64 * 1e3 / millis.max(1000) as f64;
         }
     }
 
-    /// The rates as whole numbers, for comparisons.
+    /// The rates scaled to integers, for ranking.
     fn measures(self) -> [u64; 3] {
         self.0.map(|rate| (rate.per_second * 1e3) as u64)
     }
@@ -132,11 +132,11 @@ fn prefixes(nodes: &[(&str, &NodeCounts)], rows: usize) -> Vec<Value> {
     largest.into_iter().map(row).collect()
 }
 
-/// Returns the rows of the clients, or those of the connections.
+/// Returns one row per connection if `has_port` is set, and one row per client otherwise.
 fn sources(nodes: &[(&str, &NodeCounts)], has_port: bool, access: &Access, rows: usize) -> Vec<Value> {
     let mut all = BTreeMap::<_, SourceRow<'_>>::new();
     for (name, node) in nodes {
-        // Connections to different nodes can have the same port.
+        // Include the node in the key, because connections to different nodes can share a source port.
         let key = |source: &Source| (*source, has_port.then_some(*name));
         for (source, counts) in &node.sources {
             let row = all.entry(key(source)).or_default();

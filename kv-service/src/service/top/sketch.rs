@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::top::{BUCKETS_PER_SKETCH, CALL_WEIGHT_BYTES, ITEMS_PER_BUCKET};
 
-/// The load of a client or of a prefix. The order of the fields is part of the peer protocol.
+/// The load attributed to a client or a prefix. The field order is part of the peer protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Counts {
-    /// For a prefix, its reads and its writes.
+    /// The number of requests. For a prefix, the number of reads plus writes.
     pub(super) calls: u64,
     pub(super) writes: u64,
     pub(super) bytes: u64,
@@ -37,7 +37,7 @@ struct Bucket<K> {
     slots: ArrayVec<Slot<K>, ITEMS_PER_BUCKET>,
 }
 
-/// The arrays have the values of `period`, and of the period before it.
+/// A tracked item. In both arrays, index 0 is for `period` and index 1 is for the previous period.
 #[derive(Clone, Copy, Debug)]
 struct Slot<K> {
     item: K,

@@ -17,7 +17,7 @@ use crate::limits::top::{MAX_SLOW_LINES_PER_BURST, SLOW_LINE_INTERVAL};
 use crate::service::{Answered, Client, Request};
 use crate::store::SharedAccess;
 
-/// What a request waits for. docs/monitoring-reference.md describes each stage.
+/// What a request is waiting for. docs/monitoring-reference.md describes each stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     Admission,
@@ -29,11 +29,11 @@ pub(crate) enum Stage {
     Retries,
 }
 
-/// The names of the stages, in their order.
+/// Stage names, indexed by `Stage`.
 const STAGES: [&str; Stage::Retries as usize + 1] =
     ["admission", "forward", "consensus", "queue", "execute", "apply", "retries"];
 
-/// Decides which requests get a line.
+/// Decides which requests are logged.
 #[derive(Debug)]
 pub(in crate::service) struct SlowLog {
     threshold: Duration,
@@ -44,7 +44,7 @@ pub(in crate::service) struct SlowLog {
 
 #[derive(Debug)]
 struct RateLimit {
-    /// Each line moves this time forward by one interval. It must not be more than a burst ahead of the clock.
+    /// Advances by one interval per logged line. A line is suppressed if it would put this more than one burst ahead.
     used_until: Instant,
     omitted: u64,
 }
@@ -55,9 +55,9 @@ impl SlowLog {
         Self { threshold: config.slow_request, access, rate_limit }
     }
 
-    /// If a line is allowed, returns the number of slow requests without a line since the previous one.
+    /// If the rate limit allows another line, returns how many lines were suppressed since the last one.
     fn allow(&self, now: Instant) -> Option<u64> {
-        // A panic never leaves the allowance invalid, so a poisoned lock is safe to use.
+        // A panic cannot leave the rate limiter inconsistent, so a poisoned lock is safe to use.
         let mut rate_limit = self.rate_limit.lock().unwrap_or_else(PoisonError::into_inner);
         let until = rate_limit.used_until.max(now) + SLOW_LINE_INTERVAL;
         if until > now + SLOW_LINE_INTERVAL * MAX_SLOW_LINES_PER_BURST {
@@ -78,7 +78,7 @@ pub(crate) struct Trace {
     touched: Option<RequestKeys>,
     began: Instant,
     stage: Stage,
-    /// The time in each stage, without the time since the request has entered the current one.
+    /// Time spent in each stage, up to the last stage change.
     micros: [u32; STAGES.len()],
     /// `Some(is_change)` if the node retries the request after a temporary refusal.
     repeats: Option<bool>,
@@ -133,7 +133,7 @@ impl Trace {
         micros
     }
 
-    /// Ends the trace without a line.
+    /// Ends the trace without logging it.
     pub(in crate::service) fn discard(&self) {
         self.has_ended.store(true, Ordering::Relaxed);
     }

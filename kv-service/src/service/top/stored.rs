@@ -1,8 +1,8 @@
 //! Finds the prefixes with the most keys and bytes in the store.
 //!
-//! The keys are sorted, so those of a prefix are adjacent. A scan therefore needs counts only for the prefixes of the
-//! current key, and for the largest prefixes so far. It reads each batch of keys from a new copy of the store, so
-//! it keeps no old state in memory, and other long reads run between its batches.
+//! Keys are sorted, so keys that share a prefix are adjacent. A scan therefore tracks only the current key's prefixes and
+//! the largest prefixes so far. Each batch of keys is read from a fresh copy of the store, so the scan pins no old state
+//! in memory, and other long reads can run between batches.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +22,17 @@ use crate::store::{Stats, Store};
 pub(super) struct Stored {
     /// The state of the store at the start of the scan.
     pub(super) stats: Stats,
-    /// The largest prefixes, with their keys and bytes.
+    /// The largest prefixes, with their key and byte counts.
     pub(super) prefixes: Vec<(Prefix, [u64; 2])>,
     pub(super) ended: Instant,
     reused_until: Instant,
 }
 
-/// Concurrent requests wait for this lock, and so share one scan.
+/// Caches the last scan. Concurrent requests wait on the lock, so they share one scan.
 #[derive(Debug, Default)]
 pub(in crate::service) struct LastScan(Mutex<(Option<Arc<Stored>>, Option<Unfinished>)>);
 
-/// A scan whose request has ended. The next request continues it, unless it is old.
+/// A scan that was interrupted when its request ended. A request within `SCAN_TIMEOUT` resumes it.
 #[derive(Debug)]
 struct Unfinished {
     scan: Scan,
@@ -48,7 +48,7 @@ struct Scan {
     /// The prefixes of the current key, from the shortest to the longest.
     open: Vec<OpenPrefix>,
     largest: Vec<(Prefix, [u64; 2])>,
-    /// A prefix that exceeds neither of these sizes is not among the largest.
+    /// A prefix must exceed this key count or this byte count to enter `largest`.
     threshold: [u64; 2],
 }
 
@@ -56,7 +56,7 @@ struct Scan {
 struct OpenPrefix {
     prefix: Prefix,
     size: [u64; 2],
-    /// The size of the longer prefix with the most keys.
+    /// The size of the largest nested prefix, by key count.
     part: [u64; 2],
 }
 
@@ -117,7 +117,7 @@ impl Scan {
         }
         for prefix in prefixes(key) {
             if let Err(at) = self.open.binary_search_by_key(&prefix.len(), |open| open.prefix.bytes().len()) {
-                // The keys of the next longer prefix also have the new one.
+                // Start from the next longer prefix's size, because its keys also match the new prefix.
                 let size = self.open.get(at).map_or([0; 2], |longer| longer.size);
                 self.open.insert(at, OpenPrefix { prefix: Prefix::new(prefix), size, part: [0; 2] });
             }
@@ -128,7 +128,7 @@ impl Scan {
         }
     }
 
-    /// Ends the longest open prefix.
+    /// Closes the longest open prefix, and records it if it is among the largest.
     fn close(&mut self) {
         let Some(OpenPrefix { prefix, size, part }) = self.open.pop() else { return };
         if let Some(shorter) = self.open.last_mut() {

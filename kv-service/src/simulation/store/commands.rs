@@ -8,7 +8,7 @@ use raft_core::testing::cluster::Command as Drawn;
 use raft_core::testing::dice::Dice;
 use raft_core::types::LogIndex;
 
-/// The keys that contain the balances of accounts. Transfers move amounts between these accounts.
+/// Keys that hold account balances. Transfers move amounts between them.
 const ACCOUNTS: [&[u8]; 4] = [b"a0", b"a1", b"a2", b"a3"];
 const LISTS: [&[u8]; 2] = [b"l0", b"l1"];
 

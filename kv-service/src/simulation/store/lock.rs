@@ -1,8 +1,7 @@
 //! The owners of the simulated leases compete for one lock.
 //!
-//! Each holder writes twice with its fencing token (the create revision of its key): when it gets the lock,
-//! and when it has lost the lock. The second write must fail. It simulates a holder that was suspended and
-//! has not noticed the loss.
+//! Each holder writes twice with its fencing token (its key's create revision): after acquiring the lock, and after
+//! losing it. The second write must fail. It simulates a holder that was suspended and has not noticed the loss.
 
 use kv_client::command::{
     Command, Comparison, KeyValues, Operation, Order, Outcome, Put, RangeQuery, SortBy, Target, Transaction,
@@ -23,7 +22,7 @@ pub(super) struct Lock {
     holder: Option<(Vec<u8>, u64)>,
     /// The newest revision at which the candidates have read the lock.
     seen: u64,
-    /// The number of writes of former holders that the store has refused.
+    /// How many writes by former holders the store rejected.
     pub(super) refused: u64,
 }
 
@@ -56,7 +55,7 @@ impl Lock {
             && let Some((_, Some((meta, _)))) = model.versions[key].last()
             && meta.create_revision == *token
         {
-            return Err(format!("the lock passes to {holder:?}, but {former:?} still holds it"));
+            return Err(format!("the lock passed to {holder:?}, but {former:?} still holds it"));
         }
         for (key, token) in [former, holder].into_iter().flatten() {
             let fence = Comparison::equal(&key, Target::CreateRevision(token));
@@ -73,7 +72,7 @@ impl Lock {
         let is_late = self.holder.as_ref().is_none_or(|(_, held)| *held != token);
         if is_late && matches!(outcome, Outcome::Ran { succeeded: true, .. }) {
             return Err(format!(
-                "a write with the token {token} succeeds, but the holder is {:?}",
+                "a write with the token {token} succeeded, but the holder is {:?}",
                 self.holder
             ));
         }

@@ -1,6 +1,6 @@
-//! The part of a simulated node that depends on time. The type [`Server`] does the same as three parts of a
-//! real node: [`clock::run`](crate::tasks::clock::run), [`LeaseTimes::run`](crate::tasks::lease_expiry::LeaseTimes::run) and
-//! the handler for lease renewals.
+//! The time-dependent part of a simulated node. [`Server`] mirrors three parts of a real node:
+//! [`clock::run`](crate::tasks::clock::run), [`LeaseTimes::run`](crate::tasks::lease_expiry::LeaseTimes::run) and the
+//! lease renewal handler.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -18,13 +18,13 @@ use crate::store::Store;
 use crate::tasks::clock::ClusterTime;
 use crate::tasks::lease_expiry::{Renewal, Times};
 
-/// The time between two checks of the leases.
+/// The interval between lease expiry checks.
 const TICK: Duration = Duration::from_millis(100);
-/// The pause before a read is repeated.
+/// The delay before a read is retried.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// The request numbers for reading the cluster time and for the command that ends leases. Renewals
-/// and the commands for the lock have greater numbers.
+/// Request numbers reserved for reading the cluster time and expiring leases. Renewals and lock commands use higher
+/// numbers.
 const READ_TIME: u64 = 0;
 const END_LEASES: u64 = 1;
 
@@ -33,12 +33,12 @@ pub(super) struct Server {
     witness: Arc<Mutex<Witness>>,
     dice: Dice,
     clock: ClusterTime,
-    /// The term in which the pending read of the cluster time was started, if there is such a read.
+    /// The term in which the pending cluster time read started, if any.
     reading: Option<Term>,
-    /// The earliest time of the next read of the cluster time.
+    /// When the cluster time may next be read.
     reads_at: Time,
     times: Times,
-    /// The time of the next check of the leases, or `None` while a proposal is in flight.
+    /// When the next lease expiry check is due, or `None` while a proposal is in flight.
     next_look: Option<Time>,
     renewals: BTreeMap<u64, Renewing>,
     last_request: u64,
@@ -114,7 +114,7 @@ impl Server {
         }
     }
 
-    /// Continues a renewal after its read or its proposal was successful.
+    /// Continues a renewal after its read or proposal succeeds.
     fn renew(
         &mut self,
         view: View,
@@ -146,7 +146,7 @@ impl Server {
         Ok(())
     }
 
-    /// Begins a renewal if one is due, and requests a read for each renewal whose waiting time is over.
+    /// Starts a renewal if one is due, and requests a read for each renewal that has finished waiting.
     fn read_leases(&mut self, view: View, requests: &mut Vec<Request>) {
         if view.leads
             && let Some((lease, granted)) = lock(&self.witness).next_renewal()

@@ -18,21 +18,19 @@ use crate::store::{Applied, Changed, Checkpoint, Position, Store};
 /// The maximum number of times that an owner renews its lease before it stops.
 const MAX_RENEWALS: u64 = 2;
 
-/// The expected state of a simulated cluster, with which the results of all nodes must agree.
+/// The expected state of a simulated cluster. Every node's results must match it.
 #[derive(Debug)]
 pub(super) struct Witness {
     model: Model,
     /// The next query of each watch. The witness sends it to the node that it checks next.
     watches: Vec<WatchQuery>,
-    /// The owners of all leases, by the index of the entry that granted the lease.
+    /// Lease owners, keyed by the log index of the grant.
     owners: BTreeMap<u64, Owner>,
-    /// The leases that have expired in the current step, as the indexes of the entries that granted
-    /// them.
+    /// Leases that expired in the current step, identified by the log index of the grant.
     expired: Vec<u64>,
-    /// The true time of the simulation, without the drift and the jumps of the nodes' clocks.
+    /// True simulation time, unaffected by the nodes' clock drift and jumps.
     now: Time,
-    /// The maximum difference between the rate of a clock and the rate of the true time, in thousandths.
-    /// `None` means that the drift is unbounded.
+    /// Maximum clock drift relative to true time, in parts per thousand. `None` means unbounded.
     drift: Option<u32>,
     processes: u64,
     pub(super) lock: Lock,
@@ -40,7 +38,6 @@ pub(super) struct Witness {
     hashes: BTreeMap<u64, u128>,
 }
 
-/// The owner of a lease.
 #[derive(Debug)]
 struct Owner {
     lease: u64,
@@ -48,7 +45,7 @@ struct Owner {
     /// The time at which the owner renews its lease, or `None` if the owner has stopped.
     renews_at: Option<Time>,
     renewals: u64,
-    /// The time before which the lease must not end.
+    /// The lease must not expire before this time.
     promised: Time,
     expired_at: Option<Time>,
 }
@@ -87,8 +84,8 @@ impl Witness {
         self.processes
     }
 
-    /// Compares the reply of the first node that applies an entry with the model. The simulator
-    /// compares the replies of the other nodes.
+    /// Checks an entry's reply against the model the first time any node applies the entry. The simulator itself compares
+    /// the other nodes' replies.
     pub(super) fn check_reply(&mut self, entry: &EntryRef<'_>, applied: &Applied) -> Result<(), String> {
         if entry.id.index.0 <= self.model.applied {
             return Ok(());
@@ -188,7 +185,7 @@ impl Witness {
         Some((owner.lease, *granted))
     }
 
-    /// Records that the leader has answered a renewal that began at `asked`, in drift-free time.
+    /// Records that the leader confirmed a renewal requested at `asked` (drift-free time).
     pub(super) fn renewed(&mut self, granted: u64, asked: Time) -> Result<(), String> {
         let Some(owner) = self.owners.get_mut(&granted) else { return Ok(()) };
         owner.promised = owner.promised.max(promised(self.drift, asked, owner.ttl));
@@ -205,7 +202,7 @@ impl Witness {
             }
             let Some(Changed { records, count, next }) = store.changes(query) else {
                 if query.revision > self.model.oldest {
-                    return Err(format!("the changes of {query:?} are gone, but they were not compacted"));
+                    return Err(format!("the changes for {query:?} are missing, but they were not compacted"));
                 }
                 (query.revision, query.after) = (stats.oldest_revision + 1, Vec::new());
                 continue;
@@ -215,7 +212,7 @@ impl Witness {
             if !is_ahead || records != encode(&expected) || count as usize != expected.len() {
                 let found = records.escape_ascii();
                 return Err(format!(
-                    "{query:?} returns {count} changes until {next:?}: {found}, expected {expected:?}"
+                    "{query:?} returned {count} changes up to {next:?}: {found}, expected {expected:?}"
                 ));
             }
             (query.revision, query.after) = (next.revision, next.after);
@@ -223,7 +220,7 @@ impl Witness {
         Ok(())
     }
 
-    /// Whether all watches have received all changes of this node.
+    /// Whether every watch has caught up with `store`.
     pub(super) fn has_seen_all(&self, store: &Store) -> bool {
         self.watches.iter().all(|query| query.revision > store.stats().revision)
     }
@@ -255,7 +252,7 @@ fn promised(drift: Option<u32>, from: Time, ttl: Duration) -> Time {
     drift.map_or(Time::ZERO, |drift| from + ttl * 1000 / (1000 + drift))
 }
 
-/// Returns the changes in the model from the position of a query to the position `end`.
+/// Returns the model's changes from the query's position up to `end`.
 fn changes<'a>(model: &'a Model, query: &WatchQuery, end: &Position) -> Vec<ChangeRecord<'a>> {
     let range = KeyRange { start: &query.start, end: &query.end };
     let mut found = Vec::new();

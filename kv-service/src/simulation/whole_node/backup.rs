@@ -21,15 +21,15 @@ pub(super) const RETENTION: Duration = Duration::from_secs(12);
 
 const FAULTS_FOR: Duration = Duration::from_secs(50);
 
-/// The errors of clocks, in milliseconds.
+/// The clock offsets to inject, in milliseconds.
 const STEPS: [i64; 7] = [300, -300, 5000, -5000, 3_600_000, -3_600_000, 365 * 86_400_000];
 
-/// What goes wrong around the cluster, besides its target.
+/// The faults to inject in addition to backup target faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Environment {
     CorrectClocks,
     WrongClocks,
-    /// A second cluster writes to the target: a new one, or a copy of the disk.
+    /// A second cluster, either new or started from a cloned disk, writes to the same backup target.
     SecondCluster,
 }
 
@@ -49,7 +49,7 @@ pub(super) fn run(world: &mut World, environment: Environment) -> Result<(), Vio
     let zero = Duration::ZERO;
     let mut run =
         Run { world, environment, target, restores, copy: None, trouble_ends_at: zero, step_ends_at: zero };
-    // The clocks are right until the first mark, because nothing could show otherwise.
+    // Keep the clocks correct until the first `.mark` object exists. Before that, a wrong clock is undetectable.
     let target = run.target.clone();
     let has_mark = move |_: &World| target.bucket().objects.keys().any(|key| key.ends_with(".mark"));
     run.world.run_until("the backup begins", has_mark)?;
@@ -85,7 +85,7 @@ pub(super) fn run(world: &mut World, environment: Environment) -> Result<(), Vio
 
 impl Run<'_> {
     fn until(&mut self, goal: &str, is_reached: impl Fn(&Self) -> bool) -> Result<(), Violation> {
-        // A node accepts a corrected clock after a minute at the latest.
+        // Allow for the time a node takes to accept a corrected clock, which is at most a minute.
         let deadline = self.world.now + Duration::from_secs(100);
         while !is_reached(self) {
             require!(
@@ -116,7 +116,7 @@ impl Run<'_> {
                 write_to(copy, true_ms(now));
             }
         }
-        // A clock that is a little wrong from the start of a process shows only beside that of the target.
+        // A small clock error present since startup is undetectable without the target's clock, so tolerate it.
         let is_blind =
             |node: &Node| self.target.bucket().trouble == Some(TargetFault::Away) || node.holds_jobs;
         for node in
@@ -149,7 +149,7 @@ impl Run<'_> {
                 ];
                 bucket.trouble = Some(dice.pick(&troubles));
                 self.trouble_ends_at = now + Duration::from_secs(dice.pick(&[1, 6, 6, 30]));
-                tracing::info!(trouble = ?bucket.trouble, ?now, "the target fails");
+                tracing::info!(trouble = ?bucket.trouble, ?now, "injecting a backup target fault");
             }
             (2 | 3, Environment::WrongClocks) if now >= self.step_ends_at => {
                 let clocks: Vec<_> =
@@ -158,7 +158,7 @@ impl Run<'_> {
                 let wrong = dice.place(clocks.len());
                 clocks[wrong].set_error(error_ms);
                 self.step_ends_at = now + dice.between(TICK, Duration::from_secs(15));
-                tracing::info!(wrong, error_ms, ?now, "a clock steps");
+                tracing::info!(wrong, error_ms, ?now, "stepping a clock");
                 self.world.ledger.borrow_mut().count("steps of clocks");
             }
             (2, Environment::SecondCluster) => self.start_or_end_copy(),
@@ -176,10 +176,10 @@ impl Run<'_> {
         let mut copy = world.nodes[0].staging(world.dice.next_u64());
         if world.dice.chance(500) {
             copy.insert_disk(world.nodes[0].copy_disk());
-            // Copying a disk ends the process on it.
+            // Restart the node, because copying its disk killed it.
             world.nodes[0].start(&world.network, world.dice.next_u64(), world.now);
         }
-        tracing::info!(now = ?world.now, "a second cluster starts");
+        tracing::info!(now = ?world.now, "starting a second cluster");
         copy.start(&world.network, world.dice.next_u64(), world.now);
         self.copy = Some(copy);
         world.ledger.borrow_mut().count("second clusters");

@@ -1,5 +1,5 @@
-//! The simulated clients. All but one use gRPC, and follow the rules of etcd's Go client: each call goes to any
-//! member, and a write with an unknown outcome is not repeated.
+//! The simulated clients. All but one use gRPC and behave like etcd's Go client: a request may go to any member, and a
+//! write with an unknown outcome is not retried.
 
 mod backup;
 mod keys;
@@ -27,9 +27,9 @@ use crate::simulation::testkit::etcd_client::{Endpoint, calls::Attempt};
 pub(super) enum Role {
     /// Reads and writes a few keys.
     Keys,
-    /// Writes long values, and deletes them in one revision.
+    /// Writes large values, and deletes them in one revision.
     Bulk,
-    /// Sends a long command, and then reads, renews and revokes without waiting for it.
+    /// Sends a slow command and, without waiting for it, reads keys and renews and revokes a lease.
     Long,
     /// Compacts and defragments.
     Compact,
@@ -38,7 +38,7 @@ pub(super) enum Role {
     Renew,
     /// Creates leases, and never renews them.
     Abandon,
-    /// Takes a lock with the calls Lock and Campaign.
+    /// Acquires a lock through the Lock and Campaign RPCs.
     Lock,
     /// Writes, reads and watches with the native client.
     Native,
@@ -121,7 +121,7 @@ impl Client {
         sleep(Duration::from_millis(1 + self.dice.below(most_millis))).await;
     }
 
-    /// Returns a value that no other write has.
+    /// Returns a value that is unique across all writes.
     fn value(&mut self) -> Bytes {
         self.values += 1;
         format!("{}.{};", self.host, self.values).into()

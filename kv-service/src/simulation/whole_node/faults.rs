@@ -7,7 +7,7 @@ use raft_core::RoleName;
 use super::network::{HOSTS, NODES};
 use super::world::World;
 
-/// The maximum number of faults at the same time.
+/// The maximum number of concurrent faults.
 const MAX_ACTIVE: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,28 +15,28 @@ pub(super) enum Fault {
     Kill,
     LosePower,
     LoseAllPower,
-    /// An orderly stop, and a new start.
+    /// A clean shutdown followed by a restart.
     Restart,
     Pause,
-    /// The node and the other nodes cannot reach each other. Clients still reach all nodes.
+    /// The node is partitioned from its peers. Clients can still reach all nodes.
     Isolate,
-    /// The bytes from the node to one other node do not arrive.
+    /// Traffic from the node to one peer is blocked, in that direction only.
     CutOneWay,
-    /// Some connections of the node are reset.
+    /// Some of the node's connections are reset.
     Reset,
     HangDisk,
     FillDisk,
-    /// The work on other threads, such as a long command, takes until the end of the fault.
+    /// Blocking jobs, such as a slow command, stall until the fault ends.
     SlowJobs,
     /// One client receives nothing.
     SlowClient,
-    /// The leader hands over.
+    /// The leader transfers leadership.
     Transfer,
     /// All nodes take a snapshot.
     Snapshot,
 }
 
-/// A fault that has begun.
+/// A fault in progress.
 pub(super) struct Active {
     fault: Fault,
     nodes: Vec<usize>,
@@ -45,7 +45,7 @@ pub(super) struct Active {
 }
 
 impl World {
-    /// Begins a random fault of the scenario, unless it conflicts with the active faults.
+    /// Injects one of the scenario's faults at random, unless it conflicts with an active fault.
     pub(super) fn begin_fault(&mut self) {
         let (fault, count) = (self.dice.pick(self.scenario.faults), self.nodes.len());
         let leads = |node: &usize| {
@@ -65,7 +65,7 @@ impl World {
                 .collect()
         };
         let links: Vec<_> = match fault {
-            // The other hosts notice a power failure only when the machine is back.
+            // Block all links, so that other hosts notice the power failure only when the machine is back up.
             Fault::LosePower | Fault::LoseAllPower => both_ways(HOSTS),
             Fault::Isolate => both_ways(NODES),
             Fault::CutOneWay => vec![(node, (node + 1 + self.dice.place(count - 1)) % count)],

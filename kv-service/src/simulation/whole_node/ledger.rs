@@ -1,7 +1,7 @@
 //! The simulation's oracle: records what the cluster has committed, and the first violation of a guarantee.
 //!
-//! The ledger applies each entry to a store of its own as soon as any node has applied the entry. It keeps the keys
-//! of every revision. So a client can check each response as it arrives.
+//! As soon as any node applies an entry, the ledger applies it to its own store. It keeps the key space at every
+//! revision, so clients can check each response as it arrives.
 
 mod leases;
 mod transactions;
@@ -32,7 +32,7 @@ macro_rules! require {
 }
 pub(super) use require;
 
-/// The keys of one revision.
+/// The key space at one revision.
 type Keys = BTreeMap<Bytes, KeyValue>;
 
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ pub(super) struct Violation {
     pub(super) detail: String,
 }
 
-/// What has happened in a run.
+/// A run's trace hash and event counts.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Summary {
     /// A hash of the network's traffic, and of all changes with their times.
@@ -54,7 +54,7 @@ pub(super) enum Phase {
     Faults,
     /// The faults are over, and the clients finish their work.
     Calm,
-    /// Only the watches still run, until they have all events through `revision`.
+    /// Only watches keep running, until they have received all events through `revision`.
     Over {
         revision: i64,
     },
@@ -65,21 +65,21 @@ pub(super) struct Ledger {
     pub(super) phase: Phase,
     /// The number of snapshots that each node has loaded.
     pub(super) loads: Vec<u64>,
-    /// The node that a client removes from the cluster.
+    /// The node that a client chose to remove from the cluster.
     pub(super) removed: Option<usize>,
     pub(super) replacement: Replacement,
-    /// Whether a client enables authentication.
+    /// Whether a client has asked to enable authentication.
     pub(super) is_protected: bool,
-    /// Whether planned changes of the leader are the only faults. Renewed leases must then survive.
+    /// Whether planned leader changes are the only faults. If so, renewed leases must not expire.
     pub(super) is_healthy: bool,
-    /// The time at which a client has sent each value, in the scenarios with a backup.
+    /// When each value was sent by its client. Used only in backup scenarios.
     pub(super) sent_at: BTreeMap<Bytes, Duration>,
-    /// The time at which a node has first applied each revision, from 0 on.
+    /// When each revision was first applied by any node, indexed by revision.
     committed_at: Vec<Duration>,
     store: Store,
-    /// The keys and the events of each revision, from 0 on.
+    /// The key space and events, indexed by revision.
     revisions: Vec<(Keys, Vec<Event>)>,
-    /// The revisions that a client's write has created.
+    /// Revisions already attributed to a client's write.
     claimed: BTreeSet<i64>,
     /// The values that were written or refused. Clients write each value only once.
     used_values: BTreeSet<Bytes>,
@@ -152,7 +152,7 @@ impl Ledger {
         self.revisions[revision as usize].0.values().filter(move |pair| pair.key.starts_with(prefix))
     }
 
-    /// The events from the revision `first` through `last` whose keys begin with `prefix`.
+    /// The events for keys under `prefix` in revisions `first..=last`.
     pub(super) fn events<'a>(
         &'a self,
         first: i64,
@@ -194,7 +194,7 @@ impl Ledger {
         };
         let keys: Keys = self.store.keys().map(pair).map(|pair| (pair.key.clone(), pair)).collect();
         let mut events = difference(before, &keys, revision);
-        // The events of a transaction come in the order of its operations.
+        // Sort a transaction's events in operation order.
         if let Some(Ok(Entry { command: Command::Transaction(transaction), .. })) =
             entry.entries().next().map(|entry| Entry::parse(entry.payload))
         {
@@ -216,7 +216,7 @@ impl Ledger {
                 self,
                 value.is_empty() || self.used_values.insert(value.clone()),
                 "AtMostOnce",
-                "{key:?} gets the repeated or refused value {value:?}"
+                "{key:?} was set to {value:?}, which was already written or refused"
             );
             if event.r#type() == EventType::Delete {
                 self.deleted(key);
@@ -227,7 +227,7 @@ impl Ledger {
     }
 }
 
-/// Returns the events that turn the keys `before` into the keys `after`, in the order of their keys.
+/// Returns the events that turn `before` into `after`, in key order.
 fn difference(before: &Keys, after: &Keys, revision: i64) -> Vec<Event> {
     let keys: BTreeSet<_> = before.keys().chain(after.keys()).collect();
     let event = |key: &Bytes| {

@@ -1,7 +1,7 @@
 //! A simulated machine: a tokio runtime that runs only when the simulation calls it, with its own paused clock.
 //!
-//! Invariant (one thread at a time): a job waits on the only blocking thread while the async tasks run, and the
-//! other blocking jobs run while the async tasks do not. So the operating system's scheduler has no influence.
+//! Invariant (one thread at a time): while async tasks run, a placeholder job occupies the only blocking thread. Real
+//! blocking jobs run only while the async tasks are stopped. The OS scheduler therefore cannot affect a run.
 
 use std::mem;
 use std::sync::Arc;
@@ -16,16 +16,16 @@ use tokio::time::advance;
 /// The step in which simulated time advances.
 pub(super) const TICK: Duration = Duration::from_millis(10);
 
-/// Dropping a machine ends all its tasks at once, like a killed process.
+/// Dropping a machine aborts all its tasks at once, as if the process were killed.
 pub(super) struct Machine {
     /// Dropping this sender ends the job that occupies the blocking thread. It must be dropped before the runtime.
     gate: Option<Sender<()>>,
     runtime: LocalRuntime,
     idle: Arc<Notify>,
     now: Duration,
-    /// Whether the blocking jobs make no progress, as if they took long.
+    /// Stalls all blocking jobs, to simulate long-running work.
     pub(super) holds_jobs: bool,
-    /// Whether a job that another one has caused waits for the next step.
+    /// Runs only one round of blocking jobs per step, so that follow-up jobs wait for the next step.
     pub(super) has_slow_jobs: bool,
 }
 
@@ -50,7 +50,7 @@ impl Machine {
         self.runtime.spawn_local(task)
     }
 
-    /// Advances the clock to `now`, and runs the tasks until all of them wait.
+    /// Advances the clock to `now`, and runs the tasks until all are idle.
     pub(super) fn run(&mut self, now: Duration) {
         let mut may_run_jobs = !self.holds_jobs;
         loop {
@@ -67,8 +67,8 @@ impl Machine {
         }
     }
 
-    /// Runs the queued blocking jobs, and occupies their thread again. While a blocking job exists, tokio does not
-    /// advance the clock by itself.
+    /// Runs the queued blocking jobs, then occupies their thread with a new placeholder job. The placeholder also keeps
+    /// tokio from auto-advancing the clock.
     fn run_blocking_jobs(&mut self) {
         let ((gate, closed), (started, has_started)) = (channel::<()>(), channel::<()>());
         self.runtime.spawn_blocking(move || {

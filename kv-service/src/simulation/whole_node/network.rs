@@ -1,5 +1,5 @@
-//! A simulated network with the behaviour of TCP: bytes arrive in order, late, or not until a blocked link works
-//! again. A writer waits if its reader is slow. A link with a [`Shape`] also has a bandwidth, a delay and queues.
+//! A simulated TCP-like network. Bytes arrive in order after a delay, and are held while their link is blocked. A slow
+//! reader blocks the writer. A link with a [`Shape`] also models bandwidth, round-trip time and queueing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -19,20 +19,20 @@ use tokio::time::sleep;
 
 use super::machine::TICK;
 
-/// The maximum number of nodes. The hosts from this number on are clients.
+/// The maximum number of nodes. Hosts numbered `NODES` and above are clients.
 pub(super) const NODES: usize = 5;
 pub(super) const HOSTS: usize = 24;
 
-/// The number of unread bytes in one direction at which a writer waits.
+/// The flow-control window: a writer blocks once this many bytes are unread.
 const WINDOW_BYTES: usize = 64 << 10;
 
 /// The properties of a slow link, in each direction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
-    /// The connections with queued bytes get equal shares of this bandwidth.
+    /// Bandwidth, shared equally among the connections with queued bytes.
     pub(super) bytes_per_second: usize,
     pub(super) round_trip: Duration,
-    /// The bytes of a connection that the kernels and any proxy accept before the writer waits.
+    /// Bytes per connection that the kernels and any proxy buffer before the writer blocks.
     pub(super) queue_bytes: usize,
 }
 
@@ -49,20 +49,20 @@ pub(super) struct Network(Arc<Mutex<State>>);
 struct State {
     now: Duration,
     dice: Dice,
-    /// The longest delay of a link that works.
+    /// The maximum delay on a healthy link.
     latency: Duration,
     /// The number of faults that block the link from one host to another.
     blocks: [[u8; HOSTS]; HOSTS],
     shapes: BTreeMap<(usize, usize), Shape>,
-    /// The bytes that were written to links with a shape.
+    /// Total bytes written to shaped links.
     shaped_bytes: usize,
     listeners: BTreeMap<String, (usize, mpsc::UnboundedSender<Accepted>)>,
-    /// The addresses for which each name stands, and the time that a lookup takes.
+    /// Simulated DNS: the addresses each name resolves to. A lookup takes `lookup_time`.
     names: BTreeMap<String, Vec<String>>,
     lookup_time: Duration,
-    /// The addresses that no machine has. A connection to them gets no answer.
+    /// Addresses not assigned to any machine. Connection attempts to them hang.
     vacant: BTreeSet<String>,
-    /// Each end of a connection writes to the pipe with its number. A connection that was reset is missing.
+    /// Open connections by id. Each end writes to the pipe at index `End::side`. A reset removes the connection.
     connections: BTreeMap<u64, [Pipe; 2]>,
     last_id: u64,
     trace: TraceHash,
@@ -73,7 +73,7 @@ struct State {
 struct Pipe {
     from: usize,
     to: usize,
-    /// The bytes on their way, with their time of arrival. No bytes mean the end of the stream.
+    /// Chunks in flight, with their arrival times. An empty chunk marks the end of the stream.
     sent: VecDeque<(Duration, Bytes)>,
     arrived: BytesMut,
     unread: usize,
@@ -88,7 +88,7 @@ impl Pipe {
         (self.from, self.to)
     }
 
-    /// The queued bytes that only the bandwidth holds back.
+    /// The number of queued bytes whose delay has elapsed, and which are only waiting for bandwidth.
     fn due_bytes(&self, now: Duration) -> usize {
         self.sent.iter().take_while(|(due, _)| *due <= now).map(|(_, bytes)| bytes.len()).sum()
     }
@@ -110,7 +110,7 @@ impl Pipe {
 }
 
 impl State {
-    /// The bytes that each connection of a link may deliver in this tick. What one leaves unused goes to the others.
+    /// How many bytes each connection on `link` may deliver in this tick. Unused bandwidth is redistributed.
     fn fair_share(&self, link: (usize, usize), shape: Shape) -> usize {
         let pipes = self.connections.values().flatten().filter(|pipe| pipe.link() == link);
         let mut demands: Vec<_> = pipes.map(|pipe| pipe.due_bytes(self.now)).collect();
@@ -164,8 +164,8 @@ impl Network {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A hash of the time and the connection of each write. It omits the lengths, because the status of a node
-    /// contains figures of the real process, such as its memory.
+    /// A hash of each write's time and connection id. Lengths are left out, because a node's status includes
+    /// nondeterministic figures from the real process, such as memory usage.
     pub(super) fn trace(&self) -> u64 {
         self.state().trace.value()
     }
@@ -209,7 +209,7 @@ impl Network {
         Some(2 * state.shapes.get(&(from, *to))?.round_trip)
     }
 
-    /// Adds a block to each link, or removes one.
+    /// Increments or decrements each link's block count.
     pub(super) fn block(&self, links: &[(usize, usize)], is_blocked: bool) {
         let blocks = &mut self.state().blocks;
         for &(from, to) in links {
@@ -217,7 +217,7 @@ impl Network {
         }
     }
 
-    /// Resets about half of the connections of a host. The bytes on their way are lost.
+    /// Resets about half of a host's connections. Bytes in flight are lost.
     pub(super) fn reset(&self, host: usize) {
         let State { connections, dice, .. } = &mut *self.state();
         connections.retain(|_, pipes| {
@@ -387,8 +387,8 @@ impl AsyncWrite for End {
 
 impl Drop for End {
     fn drop(&mut self) {
-        // A runtime drops its tasks in an order that depends on other runtimes. So the end of the stream takes no
-        // random delay, and is not part of the trace.
+        // The order in which a runtime drops its tasks depends on other runtimes. To stay deterministic, send the EOF
+        // without a random delay and leave it out of the trace.
         let state = &mut *self.network.state();
         let Some(pipes) = state.connections.get_mut(&self.id) else { return };
         pipes[self.side].sent.push_back((state.now, Bytes::new()));

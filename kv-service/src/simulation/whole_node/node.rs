@@ -38,26 +38,26 @@ use crate::store::wall_clock::SystemClock;
 
 pub(super) struct Node {
     number: usize,
-    /// The settings of the next start.
+    /// The configuration to use at the next startup.
     pub(super) config: Config,
     pub(super) extra: ExtraSettings,
-    /// Whether the operator judges this node, which can then belong to another cluster than the ledger follows.
+    /// Whether the simulated operator checks this node instead of the ledger. If so, it may belong to another cluster.
     pub(super) is_operated: bool,
-    /// Whether the operator keeps the machine off.
+    /// Whether the operator has powered the machine off.
     pub(super) is_off: bool,
-    /// The error with which the process of an operated node has ended.
+    /// The error that the process exited with. Recorded only if `is_operated` is set.
     pub(super) failure: Option<RunError>,
     pub(super) fs: SimFs,
-    /// The first id of the log, which identifies the disk.
+    /// The node id that the log was created with. Identifies the disk.
     disk: NodeId,
-    /// The id under which the node runs, and whether the cluster has refused its claim. Only with `like_etcd`.
+    /// The id the node runs under, and whether the cluster refused its claim to an id. Used only with `like_etcd`.
     pub(super) id: Option<NodeId>,
     pub(super) is_refused: bool,
     process: Option<Process>,
     pub(super) is_paused: bool,
     pub(super) disk_hangs: bool,
     pub(super) holds_jobs: bool,
-    /// The mean time that a blocking job, such as a request to the bucket, takes.
+    /// The mean duration of a blocking job, such as a bucket request.
     pub(super) job_time: Duration,
     pub(super) clock: SimClock,
     pub(super) target: SimTarget,
@@ -72,14 +72,14 @@ struct Process {
     main: JoinHandle<Result<(), RunError>>,
 }
 
-/// The log and the snapshots. They do their work when the simulation calls them, instead of on threads.
+/// The log and snapshot stores, driven by the simulation instead of by background threads.
 #[derive(Clone, Default)]
 struct Stores(Arc<Mutex<Disk>>);
 
 #[derive(Default)]
 struct Disk {
     open: Option<(SegmentedLog<SimFs>, SnapshotFiles<SimFs>)>,
-    /// The newest entry that the node has put at each index, until the ledger has this index.
+    /// The latest entry that the node wrote at each index. Kept until the ledger has applied that index.
     entries: BTreeMap<LogIndex, Block>,
     has_work: bool,
     /// The number of snapshots that the node has begun to load since the last step.
@@ -94,7 +94,7 @@ struct SimHost {
     target: SimTarget,
 }
 
-/// Creates the directory in advance, because the node would choose a random id.
+/// Creates a disk with an initialized data directory, because the node would otherwise pick a random id.
 fn new_disk(config: &Config, seed: u64, id: NodeId) -> SimFs {
     let fs = SimFs::new(seed);
     fs.create_dir_all(&config.dir).unwrap();
@@ -132,13 +132,13 @@ impl Node {
         }
     }
 
-    /// Returns a node with the same name and advertised addresses, but other ports.
+    /// Returns a node with the same name and advertised addresses, but different listen addresses.
     pub(super) fn rival(&self) -> Self {
         let (client_listen, peer_listen) = ("rival:1".parse().unwrap(), "rival:2".parse().unwrap());
         Self::new(self.number, Config { client_listen, peer_listen, ..self.config.clone() }, true, 0)
     }
 
-    /// Returns the only node of another cluster, which has the same settings, but other addresses.
+    /// Returns a node that forms a separate single-node cluster, with the same settings but different addresses.
     pub(super) fn staging(&self, seed: u64) -> Self {
         let mut config = self.config.clone();
         config.client_listen = "staging:1".parse().unwrap();
@@ -176,7 +176,7 @@ impl Node {
         (self.fs, self.disk) = disk;
     }
 
-    /// The node and the cluster of the data directory.
+    /// The node id and cluster id stored in the data directory.
     pub(super) fn identity(&self) -> (NodeId, Option<ClusterId>) {
         DataDirectory::identify(&self.fs, &self.config.dir).unwrap().unwrap()
     }
@@ -185,7 +185,7 @@ impl Node {
         self.process.is_some()
     }
 
-    /// Checks that no other disk has run with the id of this node.
+    /// Checks that this node's id was never used with a different disk.
     fn check_id(&mut self, ledger: &mut Ledger) {
         if !self.extra.etcd_membership || self.id.is_some() || self.handle().is_none() {
             return;
@@ -196,7 +196,7 @@ impl Node {
             ledger,
             first == self.disk,
             "OneDiskPerId",
-            "disks {first} and {} have run as node {id}",
+            "disks {first} and {} both ran as node {id}",
             self.disk
         );
         if id != self.disk {
@@ -209,7 +209,7 @@ impl Node {
         self.process.as_ref()?.handle.get()
     }
 
-    /// Starts a new process. The previous one is killed if it still runs.
+    /// Starts a new process, killing the previous one if it is still running.
     pub(super) fn start(&mut self, network: &Network, seed: u64, now: Duration) {
         self.kill();
         self.id = None;
@@ -244,7 +244,7 @@ impl Node {
         self.process = Some(Process { machine, stores, handle, stop, main });
     }
 
-    /// Makes the process stop, as SIGTERM does.
+    /// Requests a clean shutdown, like SIGTERM.
     pub(super) fn stop(&self) {
         self.process.iter().for_each(|process| process.stop.notify_one());
     }
@@ -255,7 +255,7 @@ impl Node {
         self.process = None;
     }
 
-    /// Ends the process with a power failure, in the middle of the disk's work if there is any.
+    /// Simulates a power failure, interrupting any pending disk I/O.
     pub(super) fn lose_power(&mut self, dice: &mut Dice) {
         if let Some(process) = &self.process {
             self.fs.crash_during(self.fs.operations() + dice.below(4));
@@ -266,7 +266,7 @@ impl Node {
         self.process = None;
     }
 
-    /// Runs a request of the operator on the node.
+    /// Runs an admin request on the node.
     pub(super) fn operate(&self, request: impl AsyncFnOnce(NodeHandle<Store>) + 'static) {
         if let Some((process, handle)) = self.process.as_ref().zip(self.handle().cloned()) {
             process.machine.spawn(async move { request(handle).await });
@@ -337,7 +337,7 @@ impl Disk {
         self.entries.extend(indexes.map(|index| (index, block.slice(index, index))));
     }
 
-    /// Does the queued work. If `has_time` is true, also does the work that has no deadline.
+    /// Runs the queued disk I/O. If `has_time` is set, also runs non-urgent background work.
     fn work(&mut self, has_time: bool) {
         let Some((log, snapshots)) = &mut self.open else { return };
         if mem::take(&mut self.has_work) || has_time {

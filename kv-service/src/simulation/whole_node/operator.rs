@@ -5,13 +5,13 @@
 //!
 //! * `NodeRuns`: a node stops only if its cluster was recovered without it, if it has no cluster, or if it refuses a
 //!   recovery.
-//! * `MajorityRuns`: a working majority stops only after the recovery of a voter that could not reach it, or with the
-//!   override.
-//! * `OneProcess`: a copy of a member never takes its place.
-//! * `OneCluster`: a node with the evidence of a recovery or a wipe never causes split brain.
+//! * `MajorityRuns`: a healthy majority stops only if one of its voters was recovered while partitioned from it, or was
+//!   recovered with the `others_are_lost` override.
+//! * `OneProcess`: a clone of a member never replaces the original.
+//! * `OneCluster`: a node that has seen evidence of a recovery or a wipe never causes split brain.
 //! * `Progress`: after the faults, each running member completes a put, and the others read it.
-//! * `Readiness`: a node that stays ready completes a put. It stays ready while entries commit late, and is not ready
-//!   while they do not commit.
+//! * `Readiness`: a node that keeps reporting ready can complete a put. It stays ready while commits are merely slow, and
+//!   becomes unready when they stall.
 
 mod calls;
 mod mistakes;
@@ -31,11 +31,11 @@ use crate::daemon::{RunError, StartError};
 
 /// The number of changes in one run.
 const ROUNDS: usize = 3;
-/// The length of the faults beside each change.
+/// How long faults are injected during each change.
 const FAULTS_FOR: Duration = Duration::from_secs(4);
-/// The time limit of each goal of the operator. Lookups can take seconds.
+/// The timeout for each condition that the operator waits for. Generous, because DNS lookups can take seconds.
 const TIMEOUT: Duration = Duration::from_mins(1);
-/// A node must not be ready for this long without completing a put. Each fault of a disk ends sooner.
+/// How long a node may report ready without completing a put. Longer than any injected disk fault.
 const MAX_FALSE_READINESS: Duration = Duration::from_secs(8);
 
 type Done<T = ()> = Result<T, Violation>;
@@ -62,17 +62,17 @@ pub(super) enum Conduct {
 struct Operator<'a> {
     world: &'a mut World,
     site: Site,
-    /// The machines of the cluster that the operator runs, and its id.
+    /// The machines in the operator's current cluster, and that cluster's id.
     members: Vec<usize>,
     cluster: Option<ClusterId>,
-    /// The clusters of which a voter was recovered in its place, out of reach of the others or with the override.
+    /// Clusters in which a voter was recovered in place, either while partitioned or with `others_are_lost`.
     recovered: BTreeSet<ClusterId>,
-    /// The time of the next fault, and the end of all faults.
+    /// When the next fault starts, and when fault injection ends.
     fault_at: Duration,
     calm_at: Duration,
-    /// The time at which the names of all machines become right.
+    /// When DNS will be updated with every machine's current address.
     names_at: Option<Duration>,
-    /// Makes addresses and keys unique.
+    /// A counter for generating unique addresses and keys.
     last_number: u64,
 }
 
@@ -101,7 +101,7 @@ pub(super) fn run(world: &mut World, site: Site) -> Done {
 }
 
 impl Operator<'_> {
-    /// Advances the time by one tick, with the faults and the checks.
+    /// Advances the simulation by one tick, injecting faults and running the checks.
     fn step(&mut self) -> Done {
         let now = self.world.now;
         if now >= self.calm_at {
@@ -153,7 +153,7 @@ impl Operator<'_> {
         }
     }
 
-    /// Waits until the faults have ended, and the names are right.
+    /// Waits until the faults have ended and DNS is up to date.
     fn await_calm(&mut self) -> Done {
         self.until("the faults end", |all| {
             Ok(all.world.now >= all.calm_at && all.world.active.is_empty() && all.names_at.is_none())
@@ -202,7 +202,7 @@ impl Operator<'_> {
         self.world.nodes[machine].config.peer_listen.to_string()
     }
 
-    /// Gives a machine an IP address, from its next start on. Its name does not follow yet.
+    /// Assigns a machine an IP address, effective at its next startup. Does not update DNS.
     fn place(&mut self, machine: usize, place: String) {
         let config = &mut self.world.nodes[machine].config;
         config.peer_listen = place.parse().unwrap();
@@ -222,7 +222,7 @@ impl Operator<'_> {
         node.start(&self.world.network, seed, self.world.now);
     }
 
-    /// Starts a node with the current addresses of these machines in its list.
+    /// Starts a node with the current addresses of the `listed` machines as its join list.
     fn start_listing(&mut self, machine: usize, listed: &[usize]) {
         let mut join: Vec<_> =
             listed.iter().map(|other| self.world.nodes[*other].config.peer_address.clone()).collect();
@@ -237,7 +237,7 @@ impl Operator<'_> {
         self.world.nodes[machine].kill();
     }
 
-    /// Stops a node, and replaces its disk by an empty one. Its flags stay.
+    /// Stops a node and replaces its disk with an empty one. Its flags are unchanged.
     fn wipe(&mut self, machine: usize) {
         self.stop(machine);
         let (seed, node) = (self.world.dice.next_u64(), &mut self.world.nodes[machine]);
@@ -246,7 +246,7 @@ impl Operator<'_> {
         node.config.join = join;
     }
 
-    /// Waits until all members belong to one new cluster. Starts a node again that has refused to start.
+    /// Waits until all members belong to one new cluster. Restarts any node that refused to start.
     fn await_new_cluster(&mut self) -> Done {
         self.until("the cluster forms", |all| {
             for machine in all.members.clone() {
@@ -256,7 +256,7 @@ impl Operator<'_> {
             }
             let cluster = |machine: &usize| {
                 let seen = all.world.nodes[*machine].handle()?.observe().borrow().clone();
-                // Until the first configuration is committed, the cluster depends on its founder.
+                // Wait for the first configuration to commit. Until then, the cluster depends on its bootstrap node.
                 let id = all.world.nodes[*machine].identity().0;
                 let is_listed = seen.configuration.is_some_and(|members| members.member(id).is_some());
                 seen.cluster_id.filter(|_| seen.leader.is_some() && seen.configuration_committed && is_listed)
@@ -281,7 +281,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Checks that each of these members completes a put, and that the next one reads it.
+    /// Checks that each member completes a put, and that the next member in the list can read the key.
     fn verify(&mut self, members: &[usize]) -> Done {
         for (at, &machine) in members.iter().enumerate() {
             let (key, reader) = (format!("key {}", self.number()), members[(at + 1) % members.len()]);
@@ -307,7 +307,7 @@ impl Operator<'_> {
                 self.world.ledger.borrow(),
                 is_one,
                 "OneCluster",
-                "node {reader} lacks a put of node {machine}"
+                "node {reader} cannot see a key written through node {machine}"
             );
         }
         self.await_calm()

@@ -6,19 +6,19 @@ use raft_core::types::NodeId;
 
 use super::world::World;
 
-/// The number of the node that is replaced. The rival comes after it, and advertises the same addresses.
+/// The index of the node being replaced. The next index is its *rival*, a second node advertising the same addresses.
 pub(super) const REPLACED: usize = 2;
 
-/// What the operator and the simulation know of the replacement.
+/// Replacement state shared between the operator and the simulation.
 #[derive(Default)]
 pub(super) struct Replacement {
-    /// The operator's request to start the node with an empty disk, and whether the rival starts too.
+    /// A pending request to restart the node with an empty disk. `Some(true)` also starts the rival.
     pub(super) wipe: Option<bool>,
-    /// The id under which the node has last run with its current disk.
+    /// The id that the node last used with its current disk.
     pub(super) id: Option<NodeId>,
-    /// Whether the cluster has refused the node with its current disk.
+    /// Whether the cluster refused the node since it was last wiped.
     pub(super) is_refused: bool,
-    /// The disk with which each id has run.
+    /// Maps each node id to the disk that it was used with.
     pub(super) disks: BTreeMap<NodeId, NodeId>,
 }
 

@@ -1,8 +1,8 @@
-//! The scenarios. A seed selects a scenario, and determines everything in it.
+//! The simulation scenarios. A seed selects a scenario and determines every random choice in it.
 //!
-//! A number in a name is a bug of etcd, from the list in etcd's `tests/robustness/README.md`. The scenario has the
-//! faults and the clients with which that bug occurs. The bug #20271 concerns the pages of etcd's database file. A
-//! node has no such file, so that scenario interrupts the installation of snapshots instead.
+//! A number in a scenario name refers to an etcd bug listed in etcd's `tests/robustness/README.md`. The scenario uses the
+//! faults and clients that trigger that bug. Bug #20271 involves pages of etcd's database file, which has no equivalent
+//! here, so its scenario interrupts snapshot installation instead.
 
 use super::backup::Environment;
 use super::clients::Role::{self, *};
@@ -13,15 +13,15 @@ use super::slow_links::Load;
 
 pub(super) struct Scenario {
     pub(super) name: &'static str,
-    /// The possible numbers of nodes.
+    /// The cluster sizes to choose from.
     pub(super) nodes: &'static [usize],
     pub(super) faults: &'static [Fault],
     pub(super) clients: &'static [Role],
-    /// The deployment that a random operator changes. Such a scenario has no other clients.
+    /// If set, a simulated operator makes random changes to this deployment, and `clients` is unused.
     pub(super) site: Option<Site>,
-    /// With this, the cluster has a continuous backup.
+    /// If set, the cluster runs a continuous backup.
     pub(super) backup: Option<Environment>,
-    /// With this, some links are slow. Such a scenario has no other clients.
+    /// If set, this load runs over slow links, and `clients` is unused.
     pub(super) slow_links: Option<Load>,
 }
 
@@ -163,7 +163,7 @@ const fn on_slow_links(name: &'static str, load: Load) -> Scenario {
     Scenario { slow_links: Some(load), ..of_three(name, &[], &[]) }
 }
 
-/// These scenarios move megabytes, so they have their own, smaller range of seeds.
+/// These scenarios transfer megabytes of data, so they run separately with fewer seeds.
 pub(super) const SLOW_LINK_SCENARIOS: &[Scenario] = &[
     on_slow_links("slow links: a burst at the leader", Load::BurstAtLeader),
     on_slow_links("slow links: a burst at a follower", Load::BurstAtFollower),
@@ -181,7 +181,7 @@ const fn silent(name: &'static str, like_etcd: bool, has_names: bool, conduct: C
     }
 }
 
-/// These scenarios have no faults and no mistakes, so no guard may report anything.
+/// Scenarios without faults or operator mistakes, in which any alarm is a false alarm.
 pub(super) const SILENT_SCENARIOS: &[Scenario] = &[
     silent("silence: kvd run, with IP addresses", false, false, Conduct::Correct),
     silent("silence: kvd run, with host names", false, true, Conduct::Correct),
@@ -189,7 +189,7 @@ pub(super) const SILENT_SCENARIOS: &[Scenario] = &[
     silent("silence: kvd etcd, with host names", true, true, Conduct::Correct),
 ];
 
-/// One seed takes as long as dozens of the others.
+/// Run separately, because one seed takes as long as dozens of seeds of the other scenarios.
 pub(super) const IDLE_SCENARIOS: &[Scenario] = &[silent("silence: idle days", false, false, Conduct::Absent)];
 
 impl Scenario {

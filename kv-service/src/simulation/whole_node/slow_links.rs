@@ -3,7 +3,7 @@
 //! * `WritesResume`: after a burst, writes succeed again within a time proportional to the backlog.
 //! * `BoundedTraffic`: the nodes send at most one and a half times the bytes that replication needs.
 //! * `PromptRenewals`: lease renewals do not wait for the backlog.
-//! * `TransferCompletes`: a write whose bytes keep moving succeeds, in about the time that the link needs.
+//! * `TransferCompletes`: a write that keeps making progress succeeds, in roughly the link's transfer time.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -30,10 +30,10 @@ const MBIT: usize = 125_000;
 const LARGE_BYTES: usize = 1_400_000;
 const BURST_VALUES: usize = 4;
 
-/// The interval of the steady writes, which use a tenth of the bandwidth.
+/// The interval between background writes, which use a tenth of the bandwidth.
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The time that a request may take on links without a backlog.
+/// The maximum request latency on links without a backlog.
 const PROMPT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(super) enum Load {
 
 impl Load {
     pub(super) fn configure(self, config: &mut Config) {
-        // A snapshot would add to the bytes that replication needs.
+        // Avoid snapshots, which would inflate the measured replication traffic.
         config.snapshots.every_bytes = 1 << 30;
         config.log.segment_bytes = 4 << 20;
         if self == Self::MissedHeartbeats {
@@ -64,12 +64,12 @@ type Task = JoinHandle<Result<(), Failure>>;
 struct Run<'a> {
     world: &'a mut World,
     endpoint: Endpoint,
-    /// The bytes of all values so far.
+    /// The total size of the values written so far.
     written: usize,
 }
 
 pub(super) fn run(world: &mut World, load: Load) -> Result<(), Violation> {
-    // The nodes open their streams to each other meanwhile.
+    // Give the nodes time to open their peer streams.
     pass(world, 4 * SECOND)?;
     let leader = world.nodes.iter().position(|node| {
         node.handle().is_some_and(|handle| handle.observe().borrow().role == RoleName::Leader)
@@ -95,7 +95,7 @@ pub(super) fn run(world: &mut World, load: Load) -> Result<(), Violation> {
             run.shape_peers(Shape { bytes_per_second: MBIT, ..shape });
             let write = run.write(LARGE_BYTES, 30 * SECOND);
             pass(run.world, 2 * SECOND)?;
-            // This is just longer than the longest randomised election timeout.
+            // Block the link for slightly longer than the maximum randomised election timeout.
             run.world.network.block(&[(leader, node)], true);
             pass(run.world, Duration::from_millis(1100))?;
             run.world.network.block(&[(leader, node)], false);
@@ -162,7 +162,7 @@ impl Run<'_> {
         self.world.run_until("a client finishes", |_| task.is_finished())?;
         let result = task.now_or_never().unwrap().unwrap();
         let mut ledger = self.world.ledger.borrow_mut();
-        require!(ledger, result.is_ok(), rule, "the request ends with {result:?}");
+        require!(ledger, result.is_ok(), rule, "the request failed with {result:?}");
         ledger.count(rule);
         ledger.result()
     }
@@ -198,13 +198,13 @@ impl Run<'_> {
             self.require_success(write, "WritesResume")?;
         }
         let sent = self.world.network.shaped_bytes();
-        // The last hop leads to two followers.
+        // The last hop counts twice, because the leader sends to two followers.
         let needed = (hops + 1) * self.written;
         require!(
             self.world.ledger.borrow(),
             2 * sent <= 3 * needed,
             "BoundedTraffic",
-            "the nodes have sent {sent} bytes where {needed} suffice, on {shape:?}"
+            "the nodes sent {sent} bytes, but replication needs only {needed}, on {shape:?}"
         );
         self.require_success(renewals, "PromptRenewals")
     }

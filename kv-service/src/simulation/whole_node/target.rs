@@ -15,7 +15,7 @@ pub(super) const fn true_ms(now: Duration) -> u64 {
     START_MS + now.as_millis() as u64
 }
 
-/// A clock that shows the true time plus an error. Clones show the same.
+/// A wall clock that reads the true time plus an injected error. Clones share both.
 #[derive(Clone, Default)]
 pub(super) struct SimClock {
     now_ms: Arc<AtomicU64>,
@@ -47,13 +47,13 @@ impl SimClock {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TargetFault {
-    /// Each call fails.
+    /// The target is unreachable: every request fails.
     Away,
-    /// The objects may have this many bytes.
+    /// The target's capacity is limited to this many bytes.
     Full(u64),
     RefusesWrites,
     RefusesRemovals,
-    /// A new object appears, but its writer gets an error.
+    /// Uploads succeed, but the response is lost, so the writer sees a timeout.
     LosesAnswers,
 }
 
@@ -61,7 +61,7 @@ pub(super) enum TargetFault {
 pub(super) struct Stored {
     pub(super) bytes: Arc<[u8]>,
     pub(super) is_of_copy: bool,
-    /// The true time of its creation.
+    /// When the object was created, in true time.
     pub(super) created_ms: u64,
 }
 
@@ -72,13 +72,13 @@ pub(super) struct Bucket {
     pub(super) removed: u64,
 }
 
-/// The access of one process to the bucket.
+/// One process's handle to the bucket.
 #[derive(Clone, Default)]
 pub(super) struct SimTarget {
     bucket: Arc<Mutex<Bucket>>,
     pub(super) clock: SimClock,
     is_of_copy: bool,
-    /// The queued jobs of a killed process still run, and must have no effect.
+    /// Makes all requests fail. A killed process's queued jobs still run, and must have no effect.
     is_killed: Arc<AtomicBool>,
 }
 
@@ -95,18 +95,18 @@ impl SimTarget {
         Self { is_of_copy: true, ..self.for_node() }
     }
 
-    /// Ends the access of the current process, and gives the next one its own.
+    /// Invalidates the current process's handles, and leaves this one valid for the next process.
     pub(super) fn kill(&mut self) {
         std::mem::take(&mut self.is_killed).store(true, Ordering::Relaxed);
     }
 
-    /// Returns the current objects in a target without faults.
+    /// Returns a fault-free copy of the target with its current objects.
     pub(super) fn frozen(&self) -> Self {
         let bucket = Bucket { objects: self.bucket().objects.clone(), ..Bucket::default() };
         Self { bucket: Arc::new(Mutex::new(bucket)), ..Self::default() }
     }
 
-    /// Lists the objects, for the report of a violation.
+    /// Lists the objects, for violation reports.
     pub(super) fn names(&self) -> String {
         let line = |(key, object): (&String, &Stored)| {
             format!("{} {key}\n", if object.is_of_copy { '2' } else { '1' })
@@ -185,6 +185,6 @@ impl Target for SimTarget {
         self.reach().map(|_| Some(self.clock.read()))
     }
 
-    /// The simulated time stands still during a restore.
+    /// Does nothing, because simulated time does not advance during a restore.
     fn pause(&self, _time: Duration) {}
 }

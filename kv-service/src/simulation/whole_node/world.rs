@@ -19,13 +19,13 @@ use super::target::SimTarget;
 use super::{backup, operator, slow_links};
 use crate::config::Config;
 
-/// The length of the phase with faults.
+/// The duration of the fault injection phase.
 const FAULTS_FOR: Duration = Duration::from_secs(16);
 
-/// The time limit for each of the other phases.
+/// The timeout for each fault-free phase.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The time after a fault in which the cluster may still have no working leader.
+/// How long the cluster may remain without a working leader after a fault.
 const RECOVERY: Duration = Duration::from_secs(2);
 
 pub(super) struct World {
@@ -36,12 +36,12 @@ pub(super) struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) active: Vec<Active>,
     pub(super) ledger: Rc<RefCell<Ledger>>,
-    /// The machine of all clients.
+    /// The machine that all clients run on.
     pub(super) clients: Machine,
     recovered_at: Duration,
 }
 
-/// Returns options with which snapshots, compactions and new log segments are frequent.
+/// Returns a configuration that makes snapshots, compactions and log segment rollovers frequent.
 fn config(node: usize, count: usize, mut dice: Dice) -> Config {
     let address = |text: String| text.parse().unwrap();
     let (client, peer, join) =
@@ -155,7 +155,7 @@ impl World {
         Ok(())
     }
 
-    /// The highest term in which a running node leads.
+    /// The highest term of any running leader.
     fn leader_term(&self) -> Option<u64> {
         let observed = self.nodes.iter().filter_map(|node| Some(node.handle()?.observe()));
         observed.filter(|seen| seen.borrow().own_term_committed).map(|seen| seen.borrow().term.0).max()
@@ -165,7 +165,7 @@ impl World {
         self.step_by(TICK)
     }
 
-    /// A step longer than [`TICK`] suits only machines that send each other nothing.
+    /// Advances the simulation by `time`. Use more than [`TICK`] only if the machines exchange no messages.
     pub(super) fn step_by(&mut self, time: Duration) -> Result<(), Violation> {
         self.now += time;
         let now = self.now;

@@ -8,7 +8,7 @@ use super::Access;
 use crate::store::bcrypt;
 
 impl Access {
-    /// etcd counts the revisions of users and roles from 1, and the store counts them from 0.
+    /// The auth revision as etcd reports it. etcd counts from 1, whereas the store counts from 0.
     pub(crate) const fn etcd_revision(&self) -> u64 {
         self.revision + 1
     }
@@ -23,7 +23,7 @@ impl Access {
         self.roles.get(role).map(Vec::as_slice)
     }
 
-    /// The name, the password and the roles of each user.
+    /// Each user's name, password hash and roles, sorted by name.
     pub(crate) fn users_by_name(&self) -> Vec<(&str, Option<&PasswordHash>, &BTreeSet<String>)> {
         let mut users: Vec<_> =
             self.users.values().map(|user| (&*user.name, user.password.as_ref(), &user.roles)).collect();
@@ -35,7 +35,7 @@ impl Access {
         self.roles.iter().map(|(name, permissions)| (&**name, &**permissions))
     }
 
-    /// The users who have a password that etcd cannot check.
+    /// Users whose password hash is not bcrypt, so that etcd cannot verify it.
     pub(crate) fn users_without_bcrypt(&self) -> Vec<&str> {
         let users = self.users_by_name().into_iter();
         let unfit = users.filter(|(_, password, _)| password.is_some_and(|hash| !bcrypt::is_bcrypt(hash)));

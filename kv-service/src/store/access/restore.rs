@@ -9,7 +9,7 @@ use kv_client::command::{PasswordHash, Permission, UserId};
 use super::{Access, User};
 
 impl Access {
-    /// Whether clients must log in, but the nodes cannot sign tokens yet.
+    /// Whether authentication is enabled but there is no token-signing secret yet.
     pub(crate) const fn awaits_secret(&self) -> bool {
         self.enabled && self.secret.is_none()
     }
@@ -44,10 +44,10 @@ impl Access {
         self.roles.insert(name.to_owned(), permissions);
     }
 
-    /// `revision` is the revision that clients see once the cluster has its secret.
+    /// Completes an import. Clients will see `revision` once the first leader has set the secret.
     pub(crate) fn finish_loading(&mut self, enabled: bool, revision: u64) {
         self.enabled = enabled;
-        // A snapshot omits the users and roles at revision 0.
+        // Use at least revision 1 if anything was loaded, because snapshots omit users and roles at revision 0.
         let least = u64::from(*self != Self::default());
         self.revision = revision.saturating_sub(enabled.into()).max(least);
     }

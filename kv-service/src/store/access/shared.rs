@@ -50,12 +50,12 @@ impl SharedAccess {
         drop(self.0.current.subscribe().wait_for(|access| holds(access)).await);
     }
 
-    /// Whether a change waits for the disk.
+    /// Whether rule changes are persisted, and therefore block on disk I/O.
     pub(in crate::store) fn is_durable(&self) -> bool {
         self.0.save.is_some()
     }
 
-    /// The saved rules, if they are newer than a state with the entries through `applied`.
+    /// The saved rules, if they were saved at a log index after `applied`.
     pub(in crate::store) fn newer_than(&self, applied: LogIndex) -> Option<&Arc<Access>> {
         self.0.saved.as_ref().filter(|(index, _)| applied < *index).map(|(_, access)| access)
     }
@@ -65,7 +65,7 @@ impl SharedAccess {
         self.0.saved.as_ref().is_some_and(|(index, _)| applied == *index)
     }
 
-    /// Publishes the rules of a state with the entries through `applied`.
+    /// Publishes the rules as of log index `applied`, unless the saved rules are newer.
     pub(in crate::store) fn set(&self, applied: LogIndex, access: &Arc<Access>) {
         if self.newer_than(applied).is_some() {
             return;

@@ -2,12 +2,12 @@
 //!
 //! | rule | promise |
 //! |---|---|
-//! | `RestoredKeys` | A restore has exactly the keys of one revision of the cluster, which is the requested one. |
-//! | `RestoredTime` | A restore to a time has every write committed before it, and none sent after it. |
+//! | `RestoredKeys` | A restore contains exactly the keys that the cluster held at the requested revision. |
+//! | `RestoredTime` | A restore to time T contains every write committed before T, and none sent after T. |
 //! | `SameMoment` | Restoring to the same time always gives the same revision. |
-//! | `Restorable` | Each revision that the list shows can be restored. With correct clocks, so can each time. |
+//! | `Restorable` | Every listed revision can be restored. With correct clocks, so can every listed time. |
 //! | `Retention` | A restore point stays available for the retention period. |
-//! | `OneHistory` | A restore never takes the data of a second cluster that has run beside the first one. |
+//! | `OneHistory` | A restore never returns data from a second cluster that ran alongside the first. |
 //! | `NoFalseAlarm` | Without a second cluster, no leader reports a diverged backup chain. |
 
 use std::path::Path;
@@ -23,7 +23,7 @@ use crate::config::{Location, MomentArgs};
 use crate::simulation::whole_node::ledger::{Ledger, require};
 use crate::simulation::whole_node::target::{SimTarget, true_ms};
 
-/// The error of a clock that counts as no step.
+/// The largest clock error that is treated as drift rather than a step.
 const DRIFT_MS: u64 = 500;
 
 const FLAG: &str = "/diverged";
@@ -35,17 +35,17 @@ enum Asked {
     Time(u64),
 }
 
-/// A revision and a time from the list.
+/// A restore point in the backup listing: a revision and a time.
 type Moment = (u64, u64);
 
 pub(super) struct Restores {
     environment: Environment,
     dice: Dice,
-    /// By this much, a restored time can be wrong.
+    /// The error tolerated in a point-in-time restore.
     bound_ms: u64,
     /// Times that were restored, with their revisions.
     restored: Vec<(u64, u64)>,
-    /// The end of the last list.
+    /// The newest restore point in the latest listing.
     newest: Moment,
 }
 
@@ -71,7 +71,7 @@ impl Restores {
         self.bound_ms = self.bound_ms.max(bound_ms);
     }
 
-    /// Whether the last list has reached the last revision, and this time.
+    /// Whether the latest listing covers both the cluster's current revision and `time_ms`.
     pub(super) fn is_complete(&self, time_ms: u64, ledger: &Ledger) -> bool {
         self.newest.0 == ledger.revision().cast_unsigned() && self.newest.1 >= time_ms
     }
@@ -144,7 +144,7 @@ impl Restores {
         self.check_again(now_ms, is_alone, &list, restore, ledger);
     }
 
-    /// Restores a time for the second time.
+    /// Repeats an earlier point-in-time restore, to check `SameMoment` and `Retention`.
     fn check_again(
         &mut self,
         now_ms: u64,
@@ -163,7 +163,7 @@ impl Restores {
                     ledger,
                     again == before,
                     "SameMoment",
-                    "{} was revision {before}, and is {again}",
+                    "restoring to {} gave revision {before} earlier, but now gives {again}",
                     Time(time_ms)
                 );
             }
@@ -190,7 +190,7 @@ impl Restores {
                 ledger,
                 is_later,
                 "RestoredTime",
-                "{} lacks revision {} from {}\n{list}",
+                "the restore to {} is missing revision {}, committed at {}\n{list}",
                 Time(time_ms),
                 revision + 1,
                 Time(committed_ms)
@@ -204,7 +204,7 @@ impl Restores {
                 ledger,
                 is_earlier,
                 "RestoredTime",
-                "{} has revision {} from {}",
+                "the restore to {} contains revision {}, sent at {}",
                 Time(time_ms),
                 pair.mod_revision,
                 Time(sent_ms)
@@ -213,7 +213,7 @@ impl Restores {
     }
 }
 
-/// Returns the restored revision, or `None` if the data is that of a second cluster for a good reason.
+/// Returns the restored revision, or `None` if the restore legitimately returned the second cluster's data.
 fn restore(
     backup: &ContinuousBackup,
     target: &SimTarget,
@@ -250,7 +250,7 @@ fn restore(
     Ok(Some(revision))
 }
 
-/// Whether only the second cluster has stored this time. Until its first write, its keys are those of the first one.
+/// Whether only the second cluster's backup covers `time_ms`. Keys cannot tell: they match until its first write.
 fn is_only_of_copy(target: &SimTarget, time_ms: u64) -> bool {
     let bucket = target.bucket();
     let objects = bucket.objects.iter().filter(|(key, _)| !key.ends_with(FLAG));
@@ -266,7 +266,7 @@ fn time_of(key: &str) -> u64 {
     Time::of_name(&field(key, 2)[..22]).unwrap()
 }
 
-/// Whether the names in the target show that the first cluster could be meant.
+/// Whether the object names in the target show that `asked` could also refer to the first cluster.
 fn was_contradicted(target: &SimTarget, asked: Asked) -> bool {
     let bucket = target.bucket();
     let objects = || bucket.objects.iter().filter(|(key, _)| !key.ends_with(FLAG));

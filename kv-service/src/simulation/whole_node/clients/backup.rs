@@ -11,7 +11,7 @@ use crate::simulation::testkit::etcd_client::requests::{self, delete, transactio
 use crate::simulation::whole_node::network::client_address;
 
 impl Client {
-    /// Writes for a moment, and is then quiet. Each revision has a value of its own, which tells when it was sent.
+    /// Sends a burst of writes, then pauses. Each write has a unique value, under which its send time is recorded.
     pub(super) async fn write_burst(&mut self) {
         for _ in 0..self.dice.pick(&[1, 3, 12]) {
             let value = self.value();
@@ -32,7 +32,7 @@ impl Client {
         self.pause(quiet_ms).await;
     }
 
-    /// Returns when no node has a note in its status.
+    /// Waits until no node reports a problem in its status note.
     pub(super) async fn audit_backup(&mut self) {
         let nodes = self.ledger.borrow().loads.len();
         for address in (0..nodes).map(client_address) {
@@ -45,7 +45,7 @@ impl Client {
             loop {
                 match client.status(&address).await.map(|status| status.note) {
                     Ok(None) => break,
-                    other => tracing::info!(address, ?other, "the audit waits"),
+                    other => tracing::info!(address, ?other, "waiting for the status note to clear"),
                 }
                 self.pause(1000).await;
             }

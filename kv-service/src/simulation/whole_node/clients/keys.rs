@@ -12,7 +12,7 @@ use crate::simulation::testkit::etcd_client::requests::{self, delete, end_of, on
 use crate::simulation::testkit::etcd_client::{Code, OUT_OF_RANGE};
 use crate::simulation::whole_node::ledger::require;
 
-/// A few values of this length make a revision too long for one response.
+/// The size of a bulk value. A revision with a few of these does not fit in one response.
 const BULK_BYTES: usize = 24 << 10;
 
 pub(super) fn read_all(revision: i64, serializable: bool) -> Request {
@@ -76,7 +76,7 @@ impl Client {
         self.transact(node, &request).await
     }
 
-    /// Runs a transaction, and checks the answer.
+    /// Runs a transaction and checks the response.
     pub(super) async fn transact(&mut self, node: usize, request: &TxnRequest) -> Result<(), Code> {
         let may_be_stale = matches!(only_operation(request), Some(RequestRange(range)) if range.serializable);
         let began = if may_be_stale { 0 } else { self.revision() };
@@ -90,7 +90,7 @@ impl Client {
                         ledger,
                         (1..ledger.compacted()).contains(revision),
                         "Serializable",
-                        "revision {revision} is refused"
+                        "a read at uncompacted revision {revision} was rejected"
                     );
                 }
                 _ => {}

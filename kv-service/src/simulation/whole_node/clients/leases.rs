@@ -50,7 +50,7 @@ impl Client {
                     self.ledger.borrow(),
                     failure.is_unavailable(),
                     "LeaseLives",
-                    "renewals end: {failure}"
+                    "the keep-alive stream failed: {failure}"
                 );
                 self.pause(200).await;
             }
@@ -78,18 +78,18 @@ impl Client {
         self.renew_once(id).await;
     }
 
-    /// Returns the answer if the cluster has renewed the lease.
+    /// Renews the lease once, and returns the response on success.
     async fn renew_once(&mut self, id: i64) -> Option<LeaseKeepAliveResponse> {
         let (was_alive, sent_at) = (self.ledger.borrow().is_alive(id), self.now());
         self.ledger.borrow_mut().renewing(id);
         let answer = self.at_any().call(KEEP_ALIVE, &LeaseKeepAliveRequest { id }).await;
         let answer = answer.ok().filter(|answer: &LeaseKeepAliveResponse| answer.ttl > 0)?;
-        require!(self.ledger.borrow(), was_alive, "LeaseEnds", "lease {id} was renewed after its end");
+        require!(self.ledger.borrow(), was_alive, "LeaseEnds", "lease {id} was renewed after it ended");
         self.ledger.borrow_mut().promise(id, sent_at + Duration::from_secs(answer.ttl.cast_unsigned()));
         Some(answer)
     }
 
-    /// Renews leases on one stream, and removes those that have ended.
+    /// Renews `leases` on one stream, dropping any that no longer exist.
     async fn keep_alive(&self, node: usize, leases: &mut Vec<i64>, until: Duration) -> Result<(), Failure> {
         let mut stream = Stream::keep_alive(&self.endpoints[node]).await?;
         let mut waiting = VecDeque::new();
@@ -107,7 +107,7 @@ impl Client {
                     ledger,
                     id == expected,
                     "LeaseLives",
-                    "the answer for lease {expected} is about lease {id}"
+                    "expected a response for lease {expected}, got one for lease {id}"
                 );
                 if ttl > 0 {
                     ledger.promise(id, sent_at + Duration::from_secs(ttl.cast_unsigned()));
@@ -117,7 +117,7 @@ impl Client {
                         ledger,
                         !ledger.is_alive(id) && !ledger.is_healthy,
                         "LeaseLives",
-                        "the renewed lease {id} is gone"
+                        "lease {id} is gone despite being renewed"
                     );
                     leases.retain(|lease| *lease != id);
                 }

@@ -20,7 +20,7 @@ impl Client {
                 .unwrap();
         let (client, key) = (client.with_deadline(TIMEOUT), format!("k/native{}", self.host));
         while self.has_time() {
-            // An error can be a compaction that has passed the watch, so the client starts with a new watch.
+            // Start a new watch after any error, because the old watch's revision may have been compacted.
             _ = self.write_and_watch(&client, &key).await;
             self.pause(100).await;
         }
@@ -45,7 +45,7 @@ impl Client {
                     ledger,
                     is_next,
                     "ExactEvents",
-                    "a native watch gets {change:?} (expected {expected:?})"
+                    "a native watch received {change:?} (expected {expected:?})"
                 );
                 position = change.revision.cast_signed() + 1;
                 ledger.count("native changes");
@@ -66,7 +66,7 @@ impl Client {
             self.ledger.borrow(),
             value_at(self, written) == Some(value),
             "Serializable",
-            "revision {written} lacks a native write"
+            "a native write is missing from revision {written}"
         );
         self.ledger.borrow_mut().claim(began, written);
         self.ledger.borrow_mut().count("native writes");
@@ -77,7 +77,7 @@ impl Client {
             self.ledger.borrow(),
             is_right,
             "RealTimeOrder",
-            "a native read from revision {began} on gets {found:?} at {revision}"
+            "a native read started at revision {began} returned {found:?} at revision {revision}"
         );
         Ok(written)
     }

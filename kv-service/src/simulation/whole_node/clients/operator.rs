@@ -13,7 +13,7 @@ use crate::simulation::whole_node::replacement::REPLACED;
 const MEMBER_REMOVE: &str = "etcdserverpb.Cluster/MemberRemove";
 
 impl Client {
-    /// Repeats a call until the cluster answers it or refuses it.
+    /// Retries a request until it succeeds or fails with an error other than "unavailable".
     async fn insist<A: Message + Default>(&mut self, path: &str, request: &impl Message) {
         while self.at_any().call::<A>(path, request).await.is_err_and(|failure| failure.is_unavailable()) {
             self.pause(200).await;
@@ -34,7 +34,7 @@ impl Client {
         }
     }
 
-    /// Wipes a node from time to time, also while it joins. Ends when the node is a member after the faults.
+    /// Wipes a node at random times, even while it is joining. Returns once the faults are over and it has rejoined.
     pub(super) async fn replace_member(&mut self) {
         let peer_ur_ls = vec![format!("http://{}", peer_address(REPLACED))];
         loop {
@@ -102,7 +102,7 @@ impl Client {
                 ledger,
                 result == expected,
                 "MembersAgree",
-                "node {node} answers {result:?} (expected {expected:?})"
+                "node {node} returned {result:?} (expected {expected:?})"
             );
             if ledger.is_protected {
                 ledger.count("members that require a login");

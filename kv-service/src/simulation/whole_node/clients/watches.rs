@@ -13,7 +13,7 @@ use crate::simulation::whole_node::ledger::{Ledger, Phase, require};
 
 const MAX_WATCHES: usize = 5;
 
-/// The prefixes of the watches. No key ever has the last one.
+/// The prefixes to watch. No key ever matches `k/idle`.
 const PREFIXES: [&str; 5] = ["k/", "k/", "k/a1", "k/b", "k/idle"];
 
 impl Client {
@@ -28,7 +28,7 @@ impl Client {
                     self.ledger.borrow(),
                     failure.is_unavailable(),
                     "Resumable",
-                    "watches end: {failure}"
+                    "the watch stream failed: {failure}"
                 );
                 requests = stream.resumptions();
             }
@@ -90,7 +90,7 @@ impl Client {
     }
 }
 
-/// Whether the run is over, and all watches have all their events.
+/// Whether the run is over and every watch has received all its events.
 fn is_complete(stream: &WatchStream, ledger: &Ledger) -> bool {
     let Phase::Over { revision } = ledger.phase else { return false };
     stream.creating.is_empty() && stream.open.values().all(|watch| watch.missed(ledger, revision).is_none())
@@ -103,20 +103,20 @@ fn check(notice: Notice, node: usize, ledger: &mut Ledger) {
         Notice::Events(watch, events) => watch.check_events(&events, ledger),
         Notice::Progress(watches, at) => watches.iter().for_each(|watch| watch.check_progress(at, ledger)),
         Notice::Cancelled(watch, answer) => watch.check_cancellation(answer.compact_revision, node, ledger),
-        Notice::Refused(answer) => ledger.violate("Resumable", format!("a watch is refused: {answer:?}")),
+        Notice::Refused(answer) => ledger.violate("Resumable", format!("a watch was refused: {answer:?}")),
     }
 }
 
 impl Watch {
-    /// The first event through `revision` that the client has not got.
+    /// The first event up to and including `revision` that the client has not received.
     fn missed<'a>(&'a self, ledger: &'a Ledger, revision: i64) -> Option<&'a Event> {
         ledger.events(self.position, revision, &self.request.key).next()
     }
 
-    /// Events are ordered, unique, reliable and atomic if they equal the next whole revisions.
+    /// Checks that events are ordered, unique, reliable and atomic: they must match the ledger's next revisions exactly.
     fn check_events(&self, events: &[Event], ledger: &mut Ledger) {
         let last = events.last().and_then(|event| event.kv.as_ref()).unwrap().mod_revision;
-        // A watch that starts at the compacted revision lacks the previous versions of that revision.
+        // If a watch starts at the compacted revision, that revision's events have no `prev_kv`.
         let start = self.request.start_revision;
         let is_first = |event: &Event| event.kv.as_ref().unwrap().mod_revision == start;
         let lacks = start <= ledger.compacted()
@@ -131,7 +131,7 @@ impl Watch {
             ledger,
             events == expected,
             "ExactEvents",
-            "{self:?} gets {events:?} (expected {expected:?})"
+            "{self:?} received {events:?} (expected {expected:?})"
         );
         events.iter().for_each(|_| ledger.count("events"));
     }
@@ -139,20 +139,20 @@ impl Watch {
     fn check_progress(&self, revision: i64, ledger: &mut Ledger) {
         let is_true = (self.position - 1..=ledger.revision()).contains(&revision)
             && self.missed(ledger, revision).is_none();
-        require!(ledger, is_true, "TrueProgress", "{self:?} is told of revision {revision}");
+        require!(ledger, is_true, "TrueProgress", "{self:?} received an incorrect progress notification for revision {revision}");
         ledger.count("progress reports");
     }
 
     fn check_cancellation(&self, compacted: i64, node: usize, ledger: &mut Ledger) {
         if compacted == 0 {
-            require!(ledger, self.is_cancelled, "Resumable", "{self:?} is cancelled without a compaction");
+            require!(ledger, self.is_cancelled, "Resumable", "{self:?} was cancelled without a compaction");
             return;
         }
         let is_passed = (self.position + 1..=ledger.compacted()).contains(&compacted);
-        // A node that loads a snapshot does not know which keys the compacted revisions have changed.
+        // After loading a snapshot, a node cannot tell which keys changed in compacted revisions, so it may cancel.
         let was_behind = !self.is_current || ledger.loads[node] > self.tag;
         let is_justified = is_passed && (was_behind || self.missed(ledger, compacted - 1).is_some());
-        require!(ledger, is_justified, "Resumable", "{self:?} is cancelled by a compaction at {compacted}");
+        require!(ledger, is_justified, "Resumable", "{self:?} was wrongly cancelled by a compaction at {compacted}");
         ledger.count("compacted watches");
     }
 }

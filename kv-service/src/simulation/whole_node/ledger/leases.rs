@@ -11,28 +11,28 @@ use crate::simulation::whole_node::machine::TICK;
 #[derive(Default)]
 pub(super) struct Leases {
     alive: BTreeMap<i64, Alive>,
-    /// The time at which each lease has expired.
+    /// When each lease expired.
     expired: BTreeMap<i64, Duration>,
     term: u64,
-    /// The key and the lease of the holder of the lock.
+    /// The lock holder's key and lease.
     holder: Option<(Bytes, i64)>,
     last_token: i64,
 }
 
 struct Alive {
     ttl: Duration,
-    /// The cluster has promised that the lease lives until this time.
+    /// The cluster guaranteed that the lease would not expire before this time.
     promised: Duration,
-    /// The time with a working leader since the last renewal.
+    /// Time since the last renewal, counting only fault-free periods with a leader.
     age: Duration,
-    /// The changes of the leader since the last renewal.
+    /// Leader changes since the last renewal.
     changes: u32,
     was_renewed: bool,
     is_revoked: bool,
 }
 
 impl Ledger {
-    /// Advances the time. `term` is that of the leader, if there is one. `is_calm` is true if no fault has an effect.
+    /// Advances the time. `term` is the leader's term, if there is a leader. `is_calm` means that no fault is in effect.
     pub(in crate::simulation::whole_node) fn tick(
         &mut self,
         now: Duration,
@@ -45,7 +45,7 @@ impl Ledger {
         for lease in self.leases.alive.values_mut() {
             lease.changes += u32::from(has_changed);
             lease.age += if is_calm && term.is_some() { TICK } else { Duration::ZERO };
-            // A fault can delay a renewal until now.
+            // Reset the age during a fault, because a delayed renewal could arrive at any time.
             if !is_calm && lease.was_renewed {
                 lease.age = Duration::ZERO;
             }
@@ -56,12 +56,12 @@ impl Ledger {
                 self,
                 *age <= bound,
                 "LeaseEnds",
-                "lease {id} of {ttl:?} lives after {age:?} and {changes} changes of the leader"
+                "lease {id} (TTL {ttl:?}) is still alive after {age:?} and {changes} leader changes"
             );
         }
     }
 
-    /// Finds the leases that the last entry has created or ended.
+    /// Records the leases that the last entry created or ended.
     pub(super) fn update_leases(&mut self) {
         for lease in self.store.leases() {
             let (ttl, zero) = (Duration::from_millis(lease.ttl_ms), Duration::ZERO);
@@ -81,7 +81,7 @@ impl Ledger {
         }
     }
 
-    /// Records that the cluster has promised that a lease lives until this time.
+    /// Records the cluster's guarantee that lease `id` will not expire before `until`.
     pub(in crate::simulation::whole_node) fn promise(&mut self, id: i64, until: Duration) {
         if let Some(lease) = self.leases.alive.get_mut(&id) {
             lease.promised = lease.promised.max(until);
@@ -96,7 +96,7 @@ impl Ledger {
         }
     }
 
-    /// Records that a renewal is on its way, or was until now.
+    /// Records that a renewal is in flight or has just completed.
     pub(in crate::simulation::whole_node) fn renewing(&mut self, id: i64) {
         if let Some(lease) = self.leases.alive.get_mut(&id) {
             (lease.age, lease.changes, lease.was_renewed) = (Duration::ZERO, 0, true);
@@ -113,8 +113,8 @@ impl Ledger {
         self.leases.alive.contains_key(&lease)
     }
 
-    /// Records that a client has got the lock with this name. It holds the lock until its lease ends, or until it
-    /// calls [`releasing`](Self::releasing).
+    /// Records that a client acquired the lock `name`. The client holds it until its lease ends or it calls
+    /// [`releasing`](Self::releasing).
     pub(in crate::simulation::whole_node) fn locked(&mut self, name: &[u8], key: Bytes, lease: i64) {
         if !self.is_alive(lease) {
             return;
@@ -128,7 +128,7 @@ impl Ledger {
             self,
             oldest.key == key,
             "OneHolder",
-            "{key:?} has got the lock, but the oldest key is {:?}",
+            "{key:?} acquired the lock, but the oldest key is {:?}",
             oldest.key
         );
         let other = self.leases.holder.replace((key, lease)).filter(|(_, lease)| self.is_alive(*lease));
@@ -136,10 +136,10 @@ impl Ledger {
             self,
             other.is_none(),
             "OneHolder",
-            "lease {lease} has got the lock, but {other:?} holds it"
+            "lease {lease} acquired the lock, but {other:?} holds it"
         );
         let (last, token) = (self.leases.last_token, oldest.create_revision);
-        require!(self, token > last, "TokensGrow", "token {token} follows {last}");
+        require!(self, token > last, "TokensGrow", "fencing token {token} is not greater than {last}");
         self.leases.last_token = token;
         self.count("locks");
     }
@@ -151,6 +151,6 @@ impl Ledger {
     pub(super) fn deleted(&self, key: &Bytes) {
         let is_held =
             self.leases.holder.as_ref().is_some_and(|(held, lease)| held == key && self.is_alive(*lease));
-        require!(self, !is_held, "OneHolder", "{key:?} was deleted while its client holds the lock");
+        require!(self, !is_held, "OneHolder", "{key:?} was deleted while its client held the lock");
     }
 }

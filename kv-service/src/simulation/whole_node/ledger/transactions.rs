@@ -12,11 +12,11 @@ use kv_client::etcd::mvccpb::KeyValue;
 
 use super::{Keys, Ledger, require};
 
-/// Whether the comparisons were true, and the pairs that each operation returns.
+/// Whether the comparisons succeeded, and the key-value pairs returned by each operation.
 type Results = (bool, Vec<Vec<KeyValue>>);
 
 impl Ledger {
-    /// Checks the answer to a transaction that began at the revision `began`.
+    /// Checks the response to a transaction that started at revision `began`.
     pub(in crate::simulation::whole_node) fn check_transaction(
         &mut self,
         began: i64,
@@ -27,7 +27,7 @@ impl Ledger {
         if !(began.max(1)..=self.revision()).contains(&revision) {
             return self.violate(
                 "RealTimeOrder",
-                format!("a call from revision {began} on has revision {revision}: {request:?}"),
+                format!("a request started at revision {began} returned revision {revision}: {request:?}"),
             );
         }
         let pairs = |response| match response {
@@ -51,20 +51,20 @@ impl Ledger {
             self,
             is_write,
             "Serializable",
-            "revision {revision} does not explain {request:?} with {found:?}"
+            "the state at revision {revision} is inconsistent with {request:?} returning {found:?}"
         );
         self.claim(began, revision);
         self.count("writes");
     }
 
-    /// Records that a write, which began at the revision `began`, has created `revision`.
+    /// Records that a write started at revision `began` created `revision`.
     pub(in crate::simulation::whole_node) fn claim(&mut self, began: i64, revision: i64) {
         let is_new = revision > began && self.claimed.insert(revision);
         require!(
             self,
             is_new,
             "RealTimeOrder",
-            "a write from revision {began} on has the used revision {revision}"
+            "a write started at revision {began} returned revision {revision}, which was already used"
         );
     }
 
@@ -78,7 +78,7 @@ impl Ledger {
         );
     }
 
-    /// Runs a transaction on `keys`. Its changes get the revision `next`.
+    /// Runs a transaction on `keys`, assigning revision `next` to its changes.
     fn evaluate(&self, keys: &mut Keys, request: &TxnRequest, next: i64) -> Results {
         let succeeded = request.compare.iter().all(|compare| {
             compare.target_union

@@ -16,7 +16,7 @@ use crate::simulation::testkit::etcd_client::{Endpoint, calls::Attempt};
 use crate::simulation::whole_node::network::{NODES, client_address};
 
 const PATIENCE: Duration = Duration::from_secs(2);
-/// The pause after a failed call.
+/// The delay after a failed request.
 const PAUSE: Duration = Duration::from_millis(200);
 
 impl Operator<'_> {
@@ -28,7 +28,7 @@ impl Operator<'_> {
             }
             result
         });
-        self.until("a call ends", |_| Ok(task.is_finished()))?;
+        self.until("a request completes", |_| Ok(task.is_finished()))?;
         Ok(task.now_or_never().unwrap().unwrap())
     }
 
@@ -47,7 +47,7 @@ impl Operator<'_> {
         })
     }
 
-    /// Calls any member.
+    /// Sends a request to a random member.
     pub(super) fn ask<A: Message + Default + 'static>(
         &mut self,
         path: &'static str,

@@ -12,14 +12,14 @@ use crate::node::health::STALL_TIME;
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::network::NODES;
 
-/// The pause of a supervisor before it starts a node again.
+/// How long a process supervisor waits before restarting a node.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// The time in which all members have caught a copy.
+/// The time allowed for all members to detect a cloned node.
 const CATCH_TIME: Duration = Duration::from_secs(5);
 
 impl Operator<'_> {
-    /// Starts a node without the flags of a recovery, and stops it. The flags then act again.
+    /// Re-arms the recovery flags by starting the node once without them, then stops it.
     fn clear_flags(&mut self, machine: usize) -> Done {
         self.world.nodes[machine].extra.force_new_cluster = false;
         self.world.nodes[machine].extra.others_are_lost = false;
@@ -29,11 +29,11 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Starts a member with `--force-new-cluster` beside its working cluster, and requires a refusal.
+    /// Starts a member with `--force-new-cluster` while its cluster is healthy, and checks that it refuses to recover.
     fn be_refused(&mut self, machine: usize) -> Done {
         self.start_listing(machine, &self.members.clone());
         self.clear_flags(machine)?;
-        // The others can also be between two leaders.
+        // Sometimes partition the other members, so that they are running but have no leader.
         let other = self.world.dice.pick(&self.members_but(machine));
         let is_leaderless = self.members.len() == 3 && self.world.dice.chance(400);
         let cut: Vec<_> =
@@ -43,7 +43,7 @@ impl Operator<'_> {
         self.pause(3000)?;
         self.world.nodes[machine].extra.force_new_cluster = true;
         self.start(machine);
-        self.until("the start ends", |all| {
+        self.until("startup succeeds or fails", |all| {
             let node = &all.world.nodes[machine];
             Ok(!node.is_running() || node.handle().is_some())
         })?;
@@ -62,7 +62,7 @@ impl Operator<'_> {
         );
     }
 
-    /// Leaves a refused `--force-new-cluster` to a supervisor, while the other members come and go.
+    /// Keeps restarting a node with a refused `--force-new-cluster`, as a supervisor would, during intermittent faults.
     pub(super) fn forget_flag(&mut self) -> Done {
         self.count("forgotten flags");
         let machine = self.any_member();
@@ -85,7 +85,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Overrides a refusal, and forgets the override. It must not act at the next recovery.
+    /// Forces a refused recovery with `others_are_lost`, and leaves that flag set. It must not affect the next recovery.
     pub(super) fn override_refusal(&mut self) -> Done {
         self.count("overrides");
         let survivor = self.any_member();
@@ -112,7 +112,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Recovers a learner behind a cut link. The link returns, and then the voters restart.
+    /// Recovers a partitioned learner, heals the partition, and then restarts the voters.
     pub(super) fn drill_on_learner(&mut self) -> Done {
         self.count("drills");
         let learner = self.spare();
@@ -169,7 +169,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Moves a member, and starts its old machine again. With host names, that machine keeps announcing the name.
+    /// Moves a member, then restarts its old machine. If host names are used, both machines advertise the same name.
     pub(super) fn start_old_machine(&mut self) -> Done {
         self.count("old machines");
         let moved = self.any_member();
@@ -202,7 +202,7 @@ impl Operator<'_> {
         self.world.nodes[spare].extra.force_new_cluster = false;
     }
 
-    /// Restarts the members one after the other. No copy may get a leader meanwhile.
+    /// Restarts the members one at a time, and checks that no clone follows a leader meanwhile.
     fn restart_beside_copies(&mut self, copies: &[usize]) -> Done {
         for machine in self.members.clone() {
             self.stop(machine);
@@ -217,7 +217,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Starts a member that has never met the copies, while the members that have caught them are away.
+    /// Starts a member that has never seen the clones, while the members that detected them are down.
     fn start_alone_beside_copies(&mut self, member: usize, copies: &[usize]) -> Done {
         let others = self.members_but(member);
         for &machine in &others {
@@ -240,7 +240,7 @@ impl Operator<'_> {
                     all.world.ledger.borrow(),
                     leader.is_none(),
                     "OneProcess",
-                    "the copy {copy} follows {leader:?}"
+                    "cloned node {copy} is following leader {leader:?}"
                 );
             }
             Ok(all.world.now >= end)
@@ -251,7 +251,7 @@ impl Operator<'_> {
         self.world.nodes[machine].handle()?.observe().borrow().leader
     }
 
-    /// Lets the disks of all followers, or of all members, hang: first briefly, and then for long.
+    /// Hangs the disks of all followers, or all members. Checks readiness after a short stall and after a long one.
     pub(super) fn hang_disks(&mut self) -> Done {
         self.count("hanging majorities");
         self.wait(EVIDENCE_TIME / 2)?;
@@ -271,7 +271,7 @@ impl Operator<'_> {
             self.world.ledger.borrow(),
             is_ready && !has_completed,
             "Readiness",
-            "node {leader} gives up too early"
+            "node {leader} became unready too early, or committed without a quorum"
         );
         self.world.nodes[leader].disk_hangs = self.world.dice.chance(300);
         self.until("the time passes", |all| Ok(all.world.now >= began + STALL_TIME + 2 * RESTART_PAUSE))?;
@@ -281,7 +281,7 @@ impl Operator<'_> {
                 self.world.ledger.borrow(),
                 !is_ready,
                 "Readiness",
-                "node {machine} is ready, but no entry commits"
+                "node {machine} is ready, but commits are stalled"
             );
         }
         self.world.nodes.iter_mut().for_each(|node| node.disk_hangs = false);

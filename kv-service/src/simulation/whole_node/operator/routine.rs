@@ -15,7 +15,7 @@ use crate::simulation::whole_node::network::NODES;
 const STEPS: usize = 3;
 const DAY: Duration = Duration::from_hours(24);
 
-/// The time between two stops or starts, in milliseconds: from one signal to all, to a person at a terminal.
+/// Maximum delays between stopping or starting successive nodes, in milliseconds: from simultaneous to manual.
 const SPACINGS: [u64; 5] = [1, 100, 600, 600, 3000];
 
 struct Routine<'a> {
@@ -76,7 +76,7 @@ impl Routine<'_> {
         let dice = &mut self.operator.world.dice;
         let ends_trial = self.expected.is_on_trial && dice.chance(300);
         let (what, step) = if ends_trial { steps[0] } else { dice.pick(&steps) };
-        // A cluster that is quiet for some seconds stores a mark.
+        // Idle for a few seconds, so that the backup sometimes writes a `.mark` object.
         let quiet = Duration::from_millis(self.operator.world.dice.below(6000));
         self.operator.stay_silent(quiet)?;
         tracing::info!(what, members = ?self.operator.members, now = ?self.operator.world.now, "the operator begins a step");
@@ -112,7 +112,7 @@ impl Routine<'_> {
         self.operator.members.clone()
     }
 
-    /// Sends SIGTERM in any order and spacing, and waits for the end of the processes.
+    /// Sends SIGTERM to the nodes in random order and at random intervals, and waits for them to exit.
     fn shut_down(&mut self, machines: &[usize]) -> Done {
         let mut order = self.shuffled(machines);
         let operator = &mut self.operator;
@@ -196,7 +196,7 @@ impl Routine<'_> {
         self.operator.add(new)
     }
 
-    /// A rolling restart, which ends a trial.
+    /// Performs a rolling restart without `--upgrade-trial`, which ends any upgrade trial.
     fn upgrade(&mut self) -> Done {
         self.operator.world.nodes.iter_mut().for_each(|node| node.extra.upgrade_trial = false);
         for machine in self.shuffled(&self.operator.members.clone()) {
@@ -214,7 +214,7 @@ impl Routine<'_> {
         Ok(())
     }
 
-    /// Restores the newest moment on all members. The new cluster keeps the target.
+    /// Restores the latest backup on all members. The new cluster uses the same backup target.
     fn restore(&mut self) -> Done {
         self.operator.count(if self.has_restored { "repeated restores" } else { "restores" });
         self.has_restored = true;
@@ -239,7 +239,7 @@ impl Routine<'_> {
         self.operator.stay_silent(3 * RETENTION)
     }
 
-    /// A single node sends no messages, so its time can pass in long steps.
+    /// Idles for two days. A single node sends no messages, so time can advance in large steps.
     fn idle_for_days(&mut self) -> Done {
         const LONG_TICK: Duration = Duration::from_secs(6);
         self.operator.world.nodes.iter_mut().for_each(|node| node.job_time = Duration::ZERO);

@@ -3,9 +3,9 @@
 //! | rule | promise |
 //! |---|---|
 //! | `Settles` | Soon after a step, no member has a problem, `verify` passes, and a restore has every acknowledged key. |
-//! | `Silence` | From then on, each member is ready, and has no problem. |
+//! | `Silence` | From then on, every member stays ready and reports no problem. |
 //! | `NoFalseAlarm` | No leader ever flags a diverged chain. |
-//! | `StoppedBackup` | After a clean shutdown, `verify` passes, and a restore needs no choice. |
+//! | `StoppedBackup` | After a clean shutdown, `verify` passes, and the backup chain to restore is unambiguous. |
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::config::{Location, MomentArgs};
 use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::target::{SimTarget, true_ms};
 
-/// Notices about a step may last this long after the cluster serves again. It is less than the 30 s of the lag alarm.
+/// How long problems caused by a step may persist once the cluster is serving again. Shorter than the 30 s lag alarm.
 const SETTLE_TIME: Duration = Duration::from_secs(25);
 const POLL: Duration = Duration::from_secs(1);
 const MAX_AGE: Duration = Duration::from_secs(30);
@@ -27,14 +27,14 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct Expected {
     keys: Vec<String>,
-    /// The backup of a trial does not record idle time, so `--max-age` cannot be used.
+    /// During an upgrade trial, the backup does not record idle time, so `--max-age` cannot be used.
     pub(super) is_on_trial: bool,
-    /// A cluster that has ended on trial could still be running, so the operator must name the cluster to restore.
+    /// An earlier cluster stopped during a trial. Its backup cannot show that, so a restore must name its cluster.
     pub(super) has_parent_without_marks: bool,
 }
 
 impl Operator<'_> {
-    /// Writes a key, and waits until nothing is left to report.
+    /// Writes a key, and waits until no member reports a problem and the backup contains the key.
     pub(super) fn settle(&mut self, expected: &mut Expected) -> Done {
         self.verify(&self.members.clone())?;
         let key = format!("kept {}", self.number());
@@ -64,7 +64,7 @@ impl Operator<'_> {
         }
     }
 
-    /// Returns the newest moment, unless that is a violation.
+    /// Checks the `StoppedBackup` rule, and returns the latest backed-up state.
     pub(super) fn check_stopped_backup(&mut self, expected: &Expected) -> Done<Option<Backup>> {
         let restored = self.restorable(expected, None);
         let ledger = self.world.ledger.borrow();
@@ -72,7 +72,7 @@ impl Operator<'_> {
         ledger.result().map(|()| backup)
     }
 
-    /// What `doctor` and the alerts would report.
+    /// Returns the first problem that `doctor` or an alert would report.
     fn complaint_of_members(&mut self) -> Done<Option<String>> {
         let target = self.world.nodes[0].target.clone();
         let has_flag = target.bucket().objects.keys().any(|key| key.ends_with("/diverged"));
@@ -105,12 +105,12 @@ impl Operator<'_> {
             target.bucket().objects.retain(|key, _| key.starts_with(&cluster));
         }
         if target.bucket().objects.is_empty() {
-            return Err("the target has no object of the cluster".to_owned());
+            return Err("the backup target has no objects for this cluster".to_owned());
         }
         let backup = self.open(&target).read(&MomentArgs::default(), &|_| {});
         let backup = backup.map_err(|error| format!("{error}\n{}", target.names()))?;
         match expected.keys.iter().find(|key| backup.store().get(key.as_bytes()).is_none()) {
-            Some(key) => Err(format!("the restore lacks {key}\n{}", target.names())),
+            Some(key) => Err(format!("the restored data is missing {key}\n{}", target.names())),
             None => Ok(backup),
         }
     }

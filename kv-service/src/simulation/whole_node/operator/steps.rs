@@ -14,7 +14,7 @@ use crate::simulation::whole_node::ledger::require;
 use crate::simulation::whole_node::network::NODES;
 use crate::store::Store;
 
-/// The time within which a node stops that reaches the survivor of its cluster. docs/backup.md states it.
+/// After a recovery, an old member that can reach the recovered node must stop within this time (see docs/backup.md).
 pub(super) const EVIDENCE_TIME: Duration = Duration::from_secs(10);
 
 type Step<O> = fn(&mut O) -> Done;
@@ -65,7 +65,7 @@ impl Operator<'_> {
         vec![format!("http://{}", self.world.nodes[machine].config.peer_address)]
     }
 
-    /// Takes the IP address of a stopped machine away. Some networks then refuse connections, and some drop them.
+    /// Releases a stopped machine's IP address. Connections to it are then either refused or silently dropped.
     fn vacate(&mut self, machine: usize) {
         if self.world.dice.chance(500) {
             self.world.network.vacate(self.place_of(machine));
@@ -78,7 +78,7 @@ impl Operator<'_> {
         self.add(spare)
     }
 
-    /// Adds a machine with an empty disk, in etcd's order.
+    /// Adds a machine with an empty disk by etcd's procedure: `MemberAdd` first, then start the node.
     pub(super) fn add(&mut self, machine: usize) -> Done {
         self.join(machine, false)?;
         self.members.push(machine);
@@ -103,7 +103,7 @@ impl Operator<'_> {
         self.until("the new member has its role", |all| {
             let node = &all.world.nodes[machine];
             let seen = node.handle().map(|handle| handle.observe().borrow().clone());
-            // `kvd run` starts under its own id if no member answers. The manual says to restart it then.
+            // If no member responds, `kvd run` starts under its own id. Restart it in that case, as the manual says.
             let is_outside =
                 !all.site.like_etcd && seen.as_ref().is_some_and(|seen| seen.cluster_id.is_none());
             let members =
@@ -149,7 +149,7 @@ impl Operator<'_> {
         self.ask::<MemberUpdateResponse>("etcdserverpb.Cluster/MemberUpdate", request).map(drop)
     }
 
-    /// Moves one member or all of them to new IP addresses, or lets all exchange theirs.
+    /// Moves one or all members to new IP addresses, or swaps addresses among the members.
     fn relocate(&mut self) -> Done {
         self.count("moves");
         self.begin_faults();
@@ -186,7 +186,7 @@ impl Operator<'_> {
             .try_for_each(|&machine| self.update(machine, self.url_of(machine)))
     }
 
-    /// Gives members wrong URLs, and starts an empty node with the addresses of members.
+    /// Sets wrong peer URLs on some members, and starts an empty node whose join list includes a member.
     fn mistype(&mut self) -> Done {
         self.begin_faults();
         for machine in self.members.clone() {
@@ -215,15 +215,15 @@ impl Operator<'_> {
             self.world.ledger.borrow(),
             cluster.is_none(),
             "OneCluster",
-            "the empty node {machine} has a cluster"
+            "node {machine} joined or created a cluster despite its empty disk"
         );
     }
 
-    /// A member starts with an empty disk and its old flags, or with those of the first member of kubeadm.
+    /// Restarts a member with an empty disk. It keeps its flags, or lists only itself, like kubeadm's first member.
     fn lose_disk(&mut self) -> Done {
         let (machine, is_alone) = (self.any_member(), self.world.dice.chance(600));
         let (id, _) = self.world.nodes[machine].identity();
-        // The calls of the other members are the only evidence, so they must know where the node is.
+        // Let the peers learn this node's address: after the wipe, only their connections reveal the existing cluster.
         self.wait(EVIDENCE_TIME / 2)?;
         self.wipe(machine);
         self.pause(3000)?;
@@ -247,7 +247,7 @@ impl Operator<'_> {
         self.world.network.block(&links, is_separated);
     }
 
-    /// Starts a node with `--force-new-cluster`, and forgets to remove the flag.
+    /// Starts a node with `--force-new-cluster`, and leaves the flag set.
     pub(super) fn force(&mut self, machine: usize) -> Done {
         let (_, old) = self.world.nodes[machine].identity();
         for is_forced in [false, true] {
@@ -256,11 +256,11 @@ impl Operator<'_> {
             self.until("the node starts", |all| Ok(all.world.nodes[machine].handle().is_some()))?;
         }
         let is_new = self.world.nodes[machine].identity().1 != old;
-        require!(self.world.ledger.borrow(), is_new, "Progress", "node {machine} is not recovered");
+        require!(self.world.ledger.borrow(), is_new, "Progress", "node {machine} was not recovered");
         Ok(())
     }
 
-    /// Recovers one member, while the others are off or out of reach. They then return.
+    /// Recovers one member while the others are down or unreachable, then brings the others back.
     fn recover(&mut self) -> Done {
         self.count("recoveries");
         self.begin_faults();
@@ -288,7 +288,7 @@ impl Operator<'_> {
                 self.world.ledger.borrow(),
                 !knows,
                 "OneCluster",
-                "node {machine} runs beside the survivor"
+                "node {machine} is still running alongside the recovered node"
             );
         }
         self.stop(survivor);
@@ -301,7 +301,7 @@ impl Operator<'_> {
                 self.world.ledger.borrow(),
                 !runs,
                 "OneCluster",
-                "node {machine} has forgotten the survivor"
+                "node {machine} restarted although a recovery had superseded its cluster"
             );
         }
         self.start(survivor);
@@ -310,14 +310,14 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Recovers a copy of a member on another machine, which can get the IP address of a stopped member.
+    /// Rehearses a recovery on a clone of a member. The clone may take over a stopped member's IP address.
     fn rehearse(&mut self) -> Done {
         self.count("rehearsals");
         self.begin_faults();
         let (original, spare) = (self.any_member(), self.spare());
         let others = self.members_but(original);
         let absent = Some(self.world.dice.pick(&others)).filter(|_| self.world.dice.chance(700));
-        // The address of the original in any configuration would make the copy its survivor.
+        // Avoid any address that a configuration lists for the original, or the rehearsal would pass for a real recovery.
         let id = self.world.nodes[original].identity().0;
         let was_there = |machine: &usize| {
             let seen = self
@@ -350,7 +350,7 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Restores one file on all members, or on all but one, which keeps running.
+    /// Restores the same backup on all members. Sometimes one member is left out and keeps running.
     fn restore(&mut self) -> Done {
         self.count("restores");
         self.begin_faults();
@@ -385,7 +385,7 @@ impl Operator<'_> {
         self.await_new_cluster()
     }
 
-    /// After the loss of a majority, starts all members with empty disks. One old member runs for a while.
+    /// Simulates quorum loss, then restarts all members with empty disks. One old member keeps running for a while.
     fn start_over(&mut self) -> Done {
         let (last, members) = (self.any_member(), self.members.clone());
         let (first, token) =
