@@ -1,15 +1,13 @@
 //! Defines the time that callers pass to [`Raft`](crate::Raft), which never reads a clock itself.
 //!
-//! The module `node` reads `CLOCK_BOOTTIME`. The simulator uses simulated clocks that drift. Compare only
-//! times of the same clock. Some messages contain a reading of the sender's clock, which the receiver never
-//! compares with its own clock. The receiver only returns the reading to the sender, unchanged or with a
-//! duration added.
+//! The `node` module reads `CLOCK_BOOTTIME`, while the simulator uses drifting simulated clocks. Only timestamps from the
+//! same clock are comparable. Some messages carry the sender's timestamp, but the receiver never compares it with its own
+//! clock: it only echoes the timestamp back, unchanged or with a duration added.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// A time of a monotonic clock, in nanoseconds since the origin of the clock. The clocks of two nodes can
-/// have different origins.
+/// A monotonic timestamp, in nanoseconds since the clock's origin. The origin can differ between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Time(u64);

@@ -20,7 +20,7 @@ pub const fn draw_below(seed: u64, stream: u64, counter: u64, bound: u64) -> u64
     ((draw(seed, stream, counter) as u128 * bound as u128) >> 64) as u64
 }
 
-/// The random numbers of one stream, in order.
+/// A generator that yields one stream's random numbers in order.
 #[derive(Clone, Debug, Default)]
 pub struct Dice {
     seed: u64,
@@ -35,7 +35,7 @@ impl Dice {
         Self { seed, stream, counter: 0 }
     }
 
-    /// The next random number, with 64 bits.
+    /// The next random 64-bit number.
     pub const fn next_u64(&mut self) -> u64 {
         self.counter += 1;
         draw(self.seed, self.stream, self.counter)
@@ -56,7 +56,7 @@ impl Dice {
         self.below(1000) < permille
     }
 
-    /// One of `choices`.
+    /// A random element of `choices`.
     ///
     /// # Panics
     /// If `choices` is empty.

@@ -17,7 +17,7 @@
 //! from only one of them. The search finds a shortest sequence of actions that breaks a rule, because it is
 //! breadth first.
 //!
-//! The exploration does not cover leases, snapshots, damaged disks and leadership transfers.
+//! The search does not cover leases, snapshots, disk corruption or leadership transfers.
 
 mod action;
 mod bounds;
@@ -39,29 +39,29 @@ use seen::Seen;
 use state::State;
 use trail::Edge;
 
-/// The number of states that the search collects before it looks them up in [`Seen`] together.
+/// The number of states per batched lookup in [`Seen`].
 const BATCH: usize = 64;
 
 /// The progress of an exploration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// The number of different states found.
+    /// The number of distinct states found.
     pub states: u64,
     /// The number of actions tried.
     pub actions: u64,
     /// The search depth reached so far, as a number of actions from the initial state.
     pub depth: u32,
-    /// The number of states that are `depth` actions away from the first state.
+    /// The number of states that are `depth` actions away from the initial state.
     pub newest: u64,
-    /// Whether all states within the bounds are explored.
+    /// Whether all states within the bounds have been explored.
     pub is_complete: bool,
     /// The number of distinct per-node states, as opposed to states of the whole cluster.
     pub local_states: usize,
-    /// The number of different messages.
+    /// The number of distinct messages.
     pub messages: usize,
 }
 
-/// Explores all states within `bounds`. Reports the progress to `watch` after each depth of the search.
+/// Explores all states within `bounds`, reporting progress to `watch` after each search level.
 ///
 /// # Errors
 /// A shortest sequence of actions that breaks a rule.
@@ -133,8 +133,7 @@ impl Search {
         Ok(())
     }
 
-    /// Applies the action of `edge` to `state`. Returns `false` if the action would exceed the limit of
-    /// messages in flight.
+    /// Applies `edge`'s action to `state`. Returns `false` if that would exceed the in-flight message limit.
     fn try_action(&mut self, state: &State, edge @ (_, action): Edge) -> Result<bool, Box<Counterexample>> {
         self.report.actions += 1;
         let next = self

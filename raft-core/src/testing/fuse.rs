@@ -21,12 +21,12 @@ impl Fuse {
         self.0.store(effects, Ordering::Relaxed);
     }
 
-    /// Whether the fuse prevents all effects now.
+    /// Whether the countdown has reached zero, which blocks all further effects.
     pub(super) fn is_exhausted(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 
-    /// Whether the next effect happens. Each call counts as one effect.
+    /// Returns whether the next effect is allowed, and decrements the countdown if the fuse is armed.
     pub(super) fn admits(&self) -> bool {
         let left = self.0.load(Ordering::Relaxed);
         if !matches!(left, 0 | Self::WHOLE) {

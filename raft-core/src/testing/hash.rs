@@ -1,4 +1,4 @@
-//! A fast hash for traces, with the same result on every machine. The hash does not resist an attacker.
+//! A fast, non-cryptographic hash for traces that gives the same result on every machine.
 
 /// The hash of a sequence of numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,9 +1,8 @@
 //! Tests an implementation of [`LogStore`] against each requirement of its contract.
 //!
-//! An implementer writes a [`LogHarness`], which opens, runs, crashes and damages the store, and calls
-//! [`check_log_store`]. The suite compares the events, the answers and the recovered data of the store with a
-//! model. The suite crashes the store at every I/O operation, and varies which unsynced writes survive. After
-//! each crash, the store must open again and accept new writes.
+//! To test a store, write a [`LogHarness`] that opens, runs, crashes and corrupts it, then call [`check_log_store`]. The
+//! suite compares the store's events, read results and recovered data with a model. It crashes the store at every I/O
+//! operation, varying which unsynced writes survive. After each crash, the store must reopen and accept new writes.
 
 mod crashes;
 mod faults;
@@ -46,14 +45,14 @@ pub trait LogHarness {
     /// Runs the store like [`run`](Self::run), but the process crashes after `crash.after` operations on the
     /// medium. `crash.surviving` determines which unsynced writes survive.
     ///
-    /// Returns the events before the crash, or `None` if the harness does not support crashes. The suite then
-    /// skips the checks that need a crash.
+    /// Returns the events emitted before the crash. A harness that does not support crashes returns `None`, and the suite
+    /// skips the crash checks.
     fn crash(&mut self, store: Self::Store, crash: Crash) -> Option<Vec<LogEvent>> {
         let _ = (store, crash);
         None
     }
 
-    /// Makes the next sync of the medium fail. Returns `false` if the harness does not support this.
+    /// Makes the next fsync fail. Returns `false` if the harness does not support this.
     fn fail_next_sync(&mut self, store: &mut Self::Store) -> bool {
         let _ = store;
         false
@@ -75,22 +74,22 @@ pub trait LogHarness {
 }
 
 sentences! {
-    /// A requirement of the contract of [`LogStore`].
+    /// A requirement of the [`LogStore`] contract.
     LogSentence {
-        Order: "writes take effect in the order of submit, their parts in the order of the fields",
-        Durable: "Durable never names a write that could be lost, nor one after such a write",
-        Cumulative: "Durable is cumulative and in the order of submit, and in the end names every write",
+        Order: "writes take effect in submission order, and the parts of a write in field order",
+        Durable: "a write is reported Durable only when neither it nor an earlier write can be lost",
+        Cumulative: "Durable is cumulative and in submission order, and eventually covers every write",
         HardStateFirst: "the hard state is durable before any entry of the write can survive a crash",
         Prefix: "after a crash, the log contains a prefix of the writes that were not durable yet",
         Recovered: "opening reports hard state, base, last entry, term runs, configurations and damage",
         Poisoned: "a failed write or sync is reported once, and nothing is durable after it",
         Reads: "a read is answered once, with the durable entries of its range, contiguous from `from`",
-        MaxBytes: "an answer stops before the block that would exceed max_bytes, but is never empty",
-        Verified: "the payloads in an answer are verified",
+        MaxBytes: "a read stops before the block that would exceed max_bytes, but is never empty",
+        Verified: "the payloads that a read returns are verified",
         Damage: "a damaged entry stops neither the store nor the reads of other entries",
         Full: "the store reports a full disk; writes wait in order, and votes become durable anyway",
         Fills: "a durable fill replaces the damaged entry, also after a restart, and changes no other",
-        Compacted: "a read before the log's start is answered by Compacted with the first entry there",
+        Compacted: "a read before the log's start returns Compacted with the log's first index",
         Compaction: "compaction removes the entries through the given index, and no others",
     }
 }

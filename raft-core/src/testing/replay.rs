@@ -1,14 +1,13 @@
 //! Replays a recorded run, or a part of it.
 //!
-//! A recorded delivery identifies its message by the link (sender and receiver) and the content. If steps
-//! were removed from the run, the nodes may not send exactly this message. The replay then delivers a message
-//! of the same link that differs only in timestamps and `read_seq`. If there is no such message, the replay
-//! delivers the oldest undelivered message of the same kind on that link.
+//! A recorded delivery identifies its message by link (sender and receiver) and content. If steps were removed from the
+//! run, that exact message may never be sent. The replay then substitutes a message on the same link that differs only in
+//! timestamps and `read_seq` or, failing that, the link's oldest undelivered message of the same kind.
 //!
 //! All sent messages stay available, so that a message can arrive twice. The replay skips impossible steps.
 //!
-//! Invariant (same steps, same run): the steps of a complete run, in order, repeat this run exactly.
-//! [`retrace`] checks this after each step by comparing the trace hash, a hash of all actions and results.
+//! Invariant (same steps, same run): replaying all of a run's steps in order reproduces the run exactly. [`retrace`]
+//! checks this after each step by comparing the trace hash, a hash of all actions and results.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -21,7 +20,7 @@ pub(super) struct Player {
     pub(super) cluster: Cluster,
     /// The sent messages, keyed by the node indexes of sender and receiver.
     links: BTreeMap<(usize, usize), Link>,
-    /// The message that the last step has delivered.
+    /// The message delivered by the last step.
     pub(super) delivered: Option<Message>,
 }
 
@@ -114,11 +113,11 @@ pub fn replay(setup: &Setup, steps: &[Step]) -> Replayed {
     replayed
 }
 
-/// The error if a replay differs from the recorded run.
+/// The error returned when a replay diverges from the recorded run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("step {step} of {of} ({action}): the trace hash is {found:016x} (in the run {expected:016x})")]
+#[error("step {step} of {of} ({action}): the trace hash is {found:016x} (recorded: {expected:016x})")]
 pub struct Diverged {
-    /// The first step that differs, counted from 1.
+    /// The 1-based number of the first step that differs.
     pub step: usize,
     /// The number of steps in the run.
     pub of: usize,
@@ -130,9 +129,8 @@ pub struct Diverged {
     pub found: u64,
 }
 
-/// Replays a complete run, and checks after each step that the replay equals the run. Returns the violation
-/// that ends the replay, if any. A replay does not find violations of the rules for which
-/// [`needs_world`](super::rules::Rule::needs_world) is `true`.
+/// Replays a complete run, checking each step against the recording. Returns the violation that ends the replay, if any.
+/// A replay cannot check rules for which [`needs_world`](super::rules::Rule::needs_world) is `true`.
 ///
 /// # Errors
 /// [`Diverged`] describes the first difference.

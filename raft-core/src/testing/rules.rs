@@ -1,4 +1,4 @@
-//! The rules of a cluster, and the checks that the simulator and `explore` share. `[Raft Figure 3]`
+//! The rules that a cluster must satisfy, and the checks shared by the simulator and `explore`. `[Raft Figure 3]`
 //!
 //! Only the simulator checks `ElectionQuorum`, `OneVotePerTerm`, `TermNeverFalls`, `LeaderAppendOnly`,
 //! `LogIsWritten`, `MatchIndex`, `ForcedVote`, `QuorumsOverlap`, `TruthfulAnswers`, `ExactlyOnce`,
@@ -20,14 +20,14 @@ sentences! {
     Rule {
         ElectionSafety: "A term has at most one leader. [Raft §5.2]",
         ElectionQuorum: "A leader has the votes of a quorum, and of both quorums of a joint configuration. [Raft §5.2, §6]",
-        OneVotePerTerm: "A node votes for at most one candidate in a term, also across restarts. [Raft §5.2]",
-        TermNeverFalls: "The term of a node never falls, and its vote never changes within a term. [Raft Figure 2]",
+        OneVotePerTerm: "A node votes for at most one candidate in a term, even across restarts. [Raft §5.2]",
+        TermNeverFalls: "A node's term never decreases, and its vote never changes within a term. [Raft Figure 2]",
         LogMatching: "Entries with the same index and term are equal, and so are all entries before them. [Raft §5.3]",
         LeaderAppendOnly: "A leader never removes entries from its log. [Raft Figure 3]",
         LogIsWritten: "The log in memory is the log that the node has written to its disk.",
         LeaderCompleteness: "A committed entry never changes, and every later leader has it. [Raft §5.4]",
         CommitQuorum: "When an entry is committed, it is durable on a quorum. [Raft §5.3]",
-        CommitNeverFalls: "The commit index of a running node never falls.",
+        CommitNeverFalls: "The commit index of a running node never decreases.",
         Durability: "A node acts only on durable terms, votes and entries. [Raft Figure 2]",
         MatchIndex: "A leader's match index for a peer covers only entries that the peer has on disk. [Raft §5.3]",
         ForcedVote: "A node campaigns despite a live leader only if that leader ordered it to. [Ongaro §3.10, §6.4.1]",
@@ -36,13 +36,13 @@ sentences! {
         TruthfulAnswers: "Each request gets exactly one answer, and the answer is correct.",
         StateMachineSafety: "All nodes apply the same entries in the same order, with the same results. [Raft Figure 3]",
         ExactlyOnce: "A command that a client sends several times is executed once. [Ongaro §6.3]",
-        Application: "The application under test keeps its own rules.",
+        Application: "The application under test maintains its own invariants.",
         Halted: "A node halts only if its disk fails.",
         Restart: "After a power failure, a node can start with the data on its disk.",
         NoPanic: "The library never panics.",
         StableLeadership: "A healthy leader is not replaced without a reason. [Ongaro §4.2.3, §9.6]",
         Recovery: "A cluster with a healthy quorum serves requests within a bounded time.",
-        BacklogDrains: "After a burst on a narrow link, writes resume in a time proportional to the backlog.",
+        BacklogDrains: "After a burst on a slow link, writes resume in a time proportional to the backlog.",
         BoundedTraffic: "The bytes that a leader sends stay within a small factor of the bytes that its peer needs.",
     }
 }
@@ -77,12 +77,12 @@ impl Violation {
     }
 }
 
-/// The name of a node in error texts.
+/// Formats a node id for error messages.
 pub(super) fn name(id: NodeId) -> String {
     format!("node {}", id.get())
 }
 
-/// Turns a panic of the code under test into a violation.
+/// Converts a panic in the code under test into a violation.
 pub(super) fn guarded<T>(run: impl FnOnce() -> Result<T, Violation>) -> Result<T, Violation> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -134,7 +134,7 @@ pub(super) fn check_matching(
     found: Content,
     expected: Content,
 ) -> Result<(), Violation> {
-    let what = || format!("in the log of {} entry {entry} is {found:?}, elsewhere {expected:?}", name(node));
+    let what = || format!("on {}, entry {entry} is {found:?}, but another log has {expected:?}", name(node));
     Rule::LogMatching.require(found == expected, what)
 }
 

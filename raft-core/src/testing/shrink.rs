@@ -1,8 +1,8 @@
 //! Reduces a failing run to a few steps that still break the same rule.
 //!
-//! The shrinker first tries to remove all steps of one node, or all steps with the same kind of action. Then
-//! the shrinker tries to remove ever smaller parts of the list (delta debugging), until every remaining step
-//! is necessary. The shrinker also removes steps that a replay skips, and steps after the violation.
+//! The shrinker first tries removing all of one node's steps, or all steps of one kind. It then tries removing ever
+//! smaller ranges (delta debugging) until every remaining step is necessary. Steps that a replay skips, and steps after
+//! the violation, are also dropped.
 //!
 //! If the run is still long, [`search`] tries very short random runs instead. Many violations need no more
 //! than a hundred steps.
@@ -61,8 +61,8 @@ pub fn shrink(
     }
 }
 
-/// Tries up to `attempts` very short random runs, until one breaks the rule of `violation` and can be reduced
-/// to at most `wanted` steps. Returns the shortest run that breaks the rule.
+/// Tries up to `attempts` very short random runs, until one breaks the same rule as `violation` and shrinks to at most
+/// `wanted` steps. Returns the shortest run that breaks the rule.
 ///
 /// # Errors
 /// [`Diverged`] if a replay differs from its run.
@@ -97,7 +97,7 @@ pub fn length(shrunk: Option<&Shrunk>) -> usize {
     shrunk.map_or(usize::MAX, |shrunk| shrunk.recording.steps.len())
 }
 
-/// The maximum number of steps that the shrinker replays to reduce one run that `search` has found.
+/// The replay budget, in steps, for shrinking each run found by `search`.
 const SEARCH_BUDGET: u64 = 400_000;
 
 const STREAM: u64 = 4;

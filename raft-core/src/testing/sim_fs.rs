@@ -1,5 +1,4 @@
-//! A simulated file system in memory. A power failure removes data that was not synced, and a test can make
-//! single operations fail.
+//! A simulated in-memory file system. Power failures lose unsynced data, and tests can make individual operations fail.
 //!
 //! The simulation guarantees only what POSIX guarantees:
 //!
@@ -12,15 +11,15 @@
 //! * A failed sync makes nothing durable. The next sync succeeds, but skips the data that the failed sync
 //!   should have written.
 //!
-//! A test first runs a program to count its [`operations`](SimFs::operations). Then it runs the program again
-//! for each operation, with [`crash_at`](SimFs::crash_at), and checks the recovery after each of the
-//! [`power_losses`](SimFs::power_losses). With [`suppress_sync`](SimFs::suppress_sync), a test shows that
-//! each sync in the code is necessary.
+//! A test first runs the code under test to count its [`operations`](SimFs::operations). It then reruns the code with
+//! [`crash_at`](SimFs::crash_at) set to each operation in turn, and checks recovery from each of the
+//! [`power_losses`](SimFs::power_losses). Use [`suppress_sync`](SimFs::suppress_sync) to show that every fsync in the
+//! code is necessary.
 //!
-//! The simulation does not cover sparse files, `..` in paths, and moved or removed directories. After two
-//! unsynced writes to the same sector, a real disk may keep the first write and lose the second. The
-//! simulation does not model that case. A move to another directory is durable when both directories are synced. A
-//! removed file frees its space once the removal is durable, even if the file is still open.
+//! The simulation does not model sparse files, `..` in paths, or moving and removing directories. Nor does it model a
+//! disk that keeps only the first of two unsynced writes to the same sector. Moving a file to another directory is
+//! durable once both directories are synced. A removed file frees its space once the removal is durable, even if the file
+//! is still open.
 
 mod disk;
 mod faults;
@@ -49,11 +48,10 @@ use super::lock;
 use super::suite::SurvivingWrites;
 use crate::fs::{File, Fs};
 
-/// The place in the code under test that calls [`File::sync_data`] or [`Fs::sync_dir`]: file, line and
-/// column.
+/// The source location of a call to [`File::sync_data`] or [`Fs::sync_dir`] in the code under test.
 pub type SyncSite = &'static Location<'static>;
 
-/// The call sites of all syncs so far. The value is `true` if syncs from that site have no effect.
+/// Maps each fsync call site seen so far to whether it is suppressed.
 type SyncSites = Arc<Mutex<BTreeMap<SyncSite, bool>>>;
 
 /// A handle to a simulated disk. Clones share the disk. Simulating a power failure or a killed process
@@ -61,8 +59,7 @@ type SyncSites = Arc<Mutex<BTreeMap<SyncSite, bool>>>;
 #[derive(Clone)]
 pub struct SimFs {
     disk: Arc<Mutex<Disk>>,
-    /// The call sites of syncs. The copy of the disk that a simulated crash returns shares this map, so a
-    /// suppressed sync stays suppressed after the crash.
+    /// Shared with post-crash copies of the disk, so that a suppressed fsync stays suppressed.
     sites: SyncSites,
 }
 
@@ -82,7 +79,7 @@ impl SimFs {
         lock(&self.disk)
     }
 
-    /// Locks the disk for a call of the code under test. Fails if the simulated process has ended.
+    /// Locks the disk on behalf of the code under test. Fails if the simulated process has crashed.
     fn live_disk(&self) -> io::Result<MutexGuard<'_, Disk>> {
         let disk = self.disk();
         disk.faults.check_alive().map(|()| disk)
@@ -100,8 +97,8 @@ impl SimFs {
         self.disk().faults.log.clone()
     }
 
-    /// Ends the process before operation `number`, counted from 0. The call of this operation and all later
-    /// calls fail with [`Crashed`].
+    /// Crashes the process just before operation `number` (0-based). That operation and all later calls fail with
+    /// [`Crashed`].
     pub fn crash_at(&self, number: u64) {
         let faults = &mut self.disk().faults;
         (faults.crash_at, faults.cuts_write) = (Some(number), false);
@@ -126,12 +123,12 @@ impl SimFs {
         self.disk().faults.fail_at.insert(number);
     }
 
-    /// The same as [`fail_at`](Self::fail_at), but with the error of a full disk.
+    /// Like [`fail_at`](Self::fail_at), but fails with a disk-full error.
     pub fn full_at(&self, number: u64) {
         self.disk().faults.full_at.insert(number);
     }
 
-    /// The same as [`fail_at`](Self::fail_at), but `number` counts only the syncs of files and directories.
+    /// Like [`fail_at`](Self::fail_at), but `number` counts only file and directory fsyncs.
     pub fn fail_sync_at(&self, number: u64) {
         self.disk().faults.fail_sync_at.insert(number);
     }
@@ -155,7 +152,7 @@ impl SimFs {
         Self::over(self.disk().after_power_cut(choice), self.sites.clone())
     }
 
-    /// The [choices](PowerLoss::choices) that a test should try for a power failure at this moment.
+    /// The [choices](PowerLoss::choices) that a test should try if the power fails now.
     #[must_use]
     pub fn power_losses(&self) -> Vec<PowerLoss> {
         let disk = self.disk();
@@ -177,14 +174,14 @@ impl SimFs {
         disk.names.settle();
     }
 
-    /// The call sites of `sync_data` and `sync_dir` so far. The list covers the original disk from
-    /// [`new`](Self::new), and all copies that simulated crashes have made of it.
+    /// The `sync_data` and `sync_dir` call sites seen so far, on the original disk from [`new`](Self::new) and on all its
+    /// post-crash copies.
     #[must_use]
     pub fn sync_sites(&self) -> Vec<SyncSite> {
         lock(&self.sites).keys().copied().collect()
     }
 
-    /// Makes all later syncs at `site` return `Ok` without an effect, also after crashes and power failures.
+    /// Turns later fsyncs at `site` into no-ops that return `Ok`. The setting survives crashes and power failures.
     pub fn suppress_sync(&self, site: SyncSite) {
         lock(&self.sites).insert(site, true);
     }
@@ -234,7 +231,7 @@ impl SimFs {
         }
     }
 
-    /// The bytes of each file in a directory and its subfolders. The keys are the paths relative to the directory.
+    /// The contents of every file under a directory, recursively, keyed by relative path.
     ///
     /// # Errors
     /// There is no such directory.
@@ -362,7 +359,7 @@ pub struct SimFile {
 
 impl SimFile {
     fn check_writable(&self) -> io::Result<()> {
-        // The error of a write through a descriptor that was opened for reading.
+        // The errno for writing to a read-only descriptor.
         const EBADF: i32 = 9;
         if self.writable { Ok(()) } else { Err(io::Error::from_raw_os_error(EBADF)) }
     }

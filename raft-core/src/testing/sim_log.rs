@@ -1,8 +1,7 @@
 //! A simulated log store in memory.
 //!
-//! Submitted writes and reads wait in queues. The simulator completes one or several requests at a time. At a
-//! crash, the simulator chooses the waiting writes that survive. The next store opens on the surviving
-//! [`LogImage`].
+//! Submitted writes and reads are queued until the simulator completes them, singly or in batches. On a crash, the
+//! simulator chooses which pending writes survive, and the store is reopened from the resulting [`LogImage`].
 
 mod image;
 #[cfg(test)]
@@ -37,7 +36,7 @@ struct State {
     fuse: Fuse,
 }
 
-/// The part of the waiting writes that survives a crash.
+/// Which pending writes survive a crash.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Survivors {
     /// The number of complete writes that survive, oldest first.
@@ -70,7 +69,7 @@ impl SimLog {
         (Self { state: Arc::new(Mutex::new(state)) }, recovered)
     }
 
-    /// Makes the log ignore the calls of the node after the power failure that `fuse` simulates.
+    /// Attaches `fuse`, so that the log ignores the node's requests after the simulated power failure.
     pub(super) fn share_fuse(&self, fuse: &Fuse) {
         lock(&self.state).fuse = fuse.clone();
     }
@@ -81,7 +80,7 @@ impl SimLog {
         lock(&self.state).writes.len()
     }
 
-    /// The number of reads without an answer.
+    /// The number of pending reads.
     #[must_use]
     pub fn pending_reads(&self) -> usize {
         lock(&self.state).reads.len()
@@ -137,7 +136,7 @@ impl SimLog {
         while self.answer_read() {}
     }
 
-    /// Makes the disk fail. The log reports this once, and still answers reads.
+    /// Injects a disk failure. The log reports the failure once and continues to serve reads.
     pub fn fail(&self, reason: StoreError) {
         let was_poisoned = std::mem::replace(&mut lock(&self.state).poisoned, true);
         if !was_poisoned {
@@ -159,7 +158,7 @@ impl SimLog {
         lock(&self.state).full
     }
 
-    /// Crashes the store, and returns the surviving log. The store does not work afterwards.
+    /// Crashes the store and returns the surviving log. The store is unusable afterwards.
     #[must_use]
     pub fn crash(&self, survivors: Survivors) -> LogImage {
         let mut state = lock(&self.state);
@@ -174,11 +173,11 @@ impl SimLog {
         image
     }
 
-    /// Crashes this store and returns the surviving log. The same writes survive as in a real store's crash.
-    /// `found` is what the real store has recovered, and `floor` is the last entry of the newest snapshot. If
-    /// the contract of [`LogStore`] does not allow `found`, only the durable writes survive.
+    /// Mirrors a real store's crash: crashes this store so that the same writes survive, and returns the resulting log.
+    /// `found` is what the real store recovered, and `floor` is the newest snapshot's last entry. If `found` violates the
+    /// [`LogStore`] contract, only the durable writes survive.
     ///
-    /// The store does not work afterwards.
+    /// The store is unusable afterwards.
     pub(in crate::testing) fn crash_as(&self, found: &Recovered, floor: EntryId) -> LogImage {
         let writes = lock(&self.state).writes.clone();
         let durable = self.crash(Survivors::default());
@@ -200,7 +199,7 @@ impl SimLog {
         look(&lock(&self.state).durable)
     }
 
-    /// Damages a durable entry, see [`LogImage::damage`].
+    /// Corrupts a durable entry. See [`LogImage::damage`].
     pub fn damage(&self, index: LogIndex) -> bool {
         lock(&self.state).durable.damage(index)
     }

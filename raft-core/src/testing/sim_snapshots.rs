@@ -1,8 +1,8 @@
 //! A simulated snapshot store in memory.
 //!
-//! The driver submits jobs that create or publish snapshots. The simulator completes these jobs, or lets them
-//! fail, one at a time. At a crash, the simulator chooses whether the oldest job still takes effect. The next
-//! store opens on the surviving [`SnapshotImage`].
+//! The driver submits jobs that create or publish snapshots, and the simulator completes or fails them one at a time. On
+//! a crash, the simulator chooses whether the oldest job still takes effect, and the store is reopened from the resulting
+//! [`SnapshotImage`].
 //!
 //! The store keeps only the newest received snapshot. An interrupted transfer can resume until the node
 //! crashes. A crash removes received snapshots that are not published.
@@ -45,7 +45,7 @@ pub(in crate::testing) enum Job {
     Publish { info: SnapshotInfo },
 }
 
-/// A snapshot that the store receives, or has received and not yet published.
+/// A partly or fully received snapshot that is not yet published.
 struct Received {
     info: SnapshotInfo,
     bytes: Vec<u8>,
@@ -93,7 +93,7 @@ impl SimSnapshots {
         (Self { state: Arc::new(Mutex::new(state)) }, set_aside)
     }
 
-    /// Makes the store ignore new jobs after the power failure that `fuse` simulates.
+    /// Attaches `fuse`, so that the store ignores new jobs after the simulated power failure.
     pub(super) fn share_fuse(&self, fuse: &Fuse) {
         lock(&self.state).fuse = fuse.clone();
     }
@@ -117,7 +117,7 @@ impl SimSnapshots {
         })
     }
 
-    /// Removes the oldest job, and calls `work` to do it. Returns `false` if no job is waiting.
+    /// Dequeues the oldest job and runs it with `work`. Returns `false` if the queue is empty.
     pub(in crate::testing) fn run_next_with(&self, work: impl FnOnce(Job) -> SnapshotEvent) -> bool {
         let Some(job) = lock(&self.state).jobs.pop_front() else { return false };
         let sink = lock(&self.state).sink.clone();
@@ -244,7 +244,7 @@ impl ChunkSink for SimSink {
         let range = self.info.chunk_range(number).filter(|(_, length)| *length == bytes.len());
         let (offset, length) = range.ok_or(ErrorKind::InvalidData)?;
         self.with_received(|received| {
-            let offset = usize::try_from(offset).expect("the whole file fits memory");
+            let offset = usize::try_from(offset).expect("the whole file fits in memory");
             received.bytes[offset..offset + length].copy_from_slice(bytes);
             received.have.insert(number);
             Ok(())
@@ -258,7 +258,7 @@ impl ChunkSink for SimSink {
             }
             let file = SnapshotFile { info: received.info.clone(), bytes: received.bytes.clone().into() };
             if let Err(error) = file.verify() {
-                // The digest does not show which chunk is damaged, so the next transfer must send all chunks.
+                // The digest does not show which chunk is corrupt, so the next transfer must resend them all.
                 received.have = ChunkSet::default();
                 return Err(error);
             }

@@ -1,8 +1,8 @@
 //! Tests an implementation of [`SnapshotStore`] against each requirement of its contract.
 //!
-//! An implementer writes a [`SnapshotHarness`], which opens, runs, crashes and damages the store, and calls
-//! [`check_snapshot_store`]. The suite crashes the store at every I/O operation, and varies which unsynced
-//! writes survive. The reopened store must have the old snapshots or the new ones, and must remain usable.
+//! To test a store, write a [`SnapshotHarness`] that opens, runs, crashes and corrupts it, then call
+//! [`check_snapshot_store`]. The suite crashes the store at every I/O operation, varying which unsynced writes survive.
+//! The reopened store must hold either the old or the new snapshots, and must remain usable.
 
 mod crashes;
 mod creating;
@@ -43,8 +43,8 @@ pub trait SnapshotHarness {
     /// operations on the medium, including the operations of `work`. `crash.surviving` determines which
     /// unsynced writes survive.
     ///
-    /// Returns the events before the crash, or `None` if the harness does not support crashes. The suite then
-    /// skips the checks that need a crash.
+    /// Returns the events emitted before the crash. A harness that does not support crashes returns `None`, and the suite
+    /// skips the crash checks.
     fn crash(
         &mut self,
         store: Self::Store,
@@ -55,7 +55,7 @@ pub trait SnapshotHarness {
         None
     }
 
-    /// Makes the next sync of the medium fail. Returns `false` if the harness does not support this.
+    /// Makes the next fsync fail. Returns `false` if the harness does not support this.
     fn fail_next_sync(&mut self, store: &mut Self::Store) -> bool {
         let _ = store;
         false
@@ -70,10 +70,10 @@ pub trait SnapshotHarness {
 }
 
 sentences! {
-    /// A requirement of the contract of [`SnapshotStore`].
+    /// A requirement of the [`SnapshotStore`] contract.
     SnapshotSentence {
         Reported: "exactly one of Created, Published or Failed follows each create and publish, in order",
-        Served: "latest, source and reader give the newest published snapshot as it was written",
+        Served: "`latest`, `source` and `reader` return the newest published snapshot as it was written",
         Canonical: "the same index gives the same bytes on every node",
         DurableFirst: "Created and Published come after the file and its name are durable",
         Atomic: "a crash at any moment leaves the old snapshots or the new ones, and all of them are valid",
@@ -100,7 +100,7 @@ pub fn check_snapshot_store<H: SnapshotHarness>(
     mut fresh: impl FnMut() -> H,
 ) -> Checked<Passed<SnapshotSentence>> {
     creating::check(&mut fresh)?;
-    let mut leader = session::Session::open("a leader that sends", fresh())?;
+    let mut leader = session::Session::open("creating a snapshot to send", fresh())?;
     leader.create(30)?;
     let shipment = leader.shipment()?;
     receiving::check(&mut fresh, &shipment)?;

@@ -1,8 +1,8 @@
 //! Tests an implementation of [`StateMachine`] against each requirement of its contract.
 //!
-//! An implementer calls [`check_state_machine`] with functions that create state machines and valid commands.
-//! The suite applies one log with entries of all kinds to several machines, in different
-//! batches. Then the suite compares the replies and snapshots of the machines.
+//! Call [`check_state_machine`] with functions that create state machines and valid commands. The suite applies the same
+//! log, containing every kind of entry, to several machines with different batch sizes, then compares their replies and
+//! snapshots.
 
 use std::fmt;
 use std::io;
@@ -19,23 +19,22 @@ pub type MachineFailure = SuiteFailure<MachineSentence>;
 const ENTRIES: u64 = 240;
 
 sentences! {
-    /// A requirement of the contract of [`StateMachine`].
+    /// A requirement of the [`StateMachine`] contract.
     MachineSentence {
-        OneReply: "apply adds exactly one reply for each entry of any kind, after those that exist",
+        OneReply: "`apply` appends exactly one reply per entry, whatever its kind",
         Deterministic: "state and replies are a function of the entries alone",
         BatchesDoNotMatter: "the division of entries into blocks and batches changes nothing",
         Frozen: "freeze gives a frozen copy: entries that are applied later do not change it",
         Restored: "restore replaces any state by the one in the snapshot",
         GoesOn: "after restore, later entries have the same effect as in a machine that was not restored",
-        NoError: "apply answers a refused command with a reply, and restore loads the machine's own snapshots",
+        NoError: "`apply` rejects commands through replies, not errors, and `restore` loads the machine's own snapshots",
     }
 }
 
 type Checked<T = ()> = Result<T, SuiteFailure<MachineSentence>>;
 
-/// Runs the whole suite. `fresh` creates a machine to which no entry was applied. `command` creates the
-/// payload of the entry at the given index. Commands should change the state in many ways and get different
-/// replies.
+/// Runs the whole suite. `fresh` creates a machine in its initial state, and `command` creates the payload for the entry
+/// at a given index. The commands should produce a variety of state changes and replies.
 ///
 /// # Errors
 /// The first violation that the suite finds.
@@ -133,7 +132,7 @@ where
                 check.require(is_written && later == at_once, MachineSentence::Frozen, found)?;
             }
             let is_same = written(&check, &machine)? == straight.state;
-            let found = "while a frozen copy exists, the log leads to another state";
+            let found = "holding a frozen copy changed the result of applying the log";
             check.require(is_same, MachineSentence::Frozen, found)?;
         }
         Ok(())
@@ -154,7 +153,7 @@ where
                 self.apply(&check, &mut machine, (1, used), |_| 3)?;
                 restore(&check, &mut machine, &snapshot)?;
                 let is_same = written(&check, &machine)? == snapshot;
-                let found = "a snapshot of the restored state has other bytes";
+                let found = "a snapshot of the restored state differs from the original";
                 check.require(is_same, MachineSentence::Restored, found)?;
                 let replies = self.apply(&check, &mut machine, (at + 1, ENTRIES), |first| 1 + first % 9)?;
                 let rest = Run { replies, state: written(&check, &machine)? };
@@ -165,8 +164,8 @@ where
     }
 }
 
-/// Compares the final states and the replies of two runs. `whole` has applied the whole log. `end` may have
-/// applied only the last entries, so only the replies to those entries are compared.
+/// Compares the final states and replies of two runs. `whole` covers the entire log, while `end` may cover only a suffix,
+/// in which case only the replies for that suffix are compared.
 fn compare<M>(sentence: MachineSentence, check: &Check, whole: &Run<M>, end: &Run<M>) -> Checked
 where
     M: StateMachine<Reply: fmt::Debug + PartialEq>,

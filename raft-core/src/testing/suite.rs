@@ -12,10 +12,10 @@ use crate::types::{EntryId, LogIndex, NodeId};
 #[doc(hidden)]
 pub use SurvivingWrites as Leaves;
 
-/// The moment at which a process crashes during a check, and the writes that survive.
+/// When the process crashes during a check, and which writes survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Crash {
-    /// The store completes this many more operations on its medium. The next operation does not return.
+    /// The number of further I/O operations that complete before the crash.
     pub after: u64,
     /// The writes that survive.
     pub surviving: SurvivingWrites,
@@ -24,7 +24,7 @@ pub struct Crash {
 /// The writes that survive a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SurvivingWrites {
-    /// All writes. Only the process has ended, so the page cache of the operating system survives.
+    /// Only the process dies, so all writes survive in the OS page cache.
     Cache,
     /// The power has failed. All synced writes survive, and [`PowerLoss`] selects which unsynced ones do.
     Medium(PowerLoss),
@@ -46,13 +46,12 @@ impl SurvivingWrites {
     }
 }
 
-/// The maximum number of crash points. No store needs this many operations for the few writes of a check.
+/// Upper bound on the crash points per check, which is more operations than any store needs.
 const MAX_POINTS: u64 = 10_000;
 
 /// Calls `crash` for every crash point (after 0, 1, 2, … operations) and every kind of data loss in
-/// [`SurvivingWrites::all`]. Stops at the first crash point that is so late that the store finishes its
-/// work in every case. `crash` returns whether the store has finished, or `None` if the harness does not
-/// support crashes.
+/// [`SurvivingWrites::all`], stopping once the store always finishes its work before the crash. `crash` returns whether
+/// the store finished, or `None` if the harness does not support crashes.
 ///
 /// Returns whether the harness supports crashes.
 pub(super) fn crash_everywhere<F>(
@@ -107,19 +106,19 @@ impl fmt::Display for Crash {
     }
 }
 
-/// A violation of a contract by an implementation.
+/// A contract violation found by a suite.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{check}: the contract says \"{sentence}\", but {found}")]
 pub struct SuiteFailure<S> {
     /// The requirement of the contract that the implementation breaks.
     pub sentence: S,
-    /// The name of the check that has failed.
+    /// The name of the failed check.
     pub check: String,
     /// What was found, and what was expected.
     pub found: String,
 }
 
-/// The name of a running check, which each of its failures contains.
+/// The name of a running check, included in its failure messages.
 pub(super) struct Check(pub(super) String);
 
 impl Check {

@@ -1,8 +1,7 @@
 //! Tests an implementation of [`Transport`] against each requirement of its contract.
 //!
-//! An implementer writes a [`TransportHarness`], which starts nodes, cuts links and collects events. The
-//! implementer then calls [`check_transport`], which sends messages and snapshots between up to three nodes,
-//! and checks what arrives.
+//! To test a transport, write a [`TransportHarness`] that starts nodes, cuts links and collects events, then call
+//! [`check_transport`]. The suite sends messages and snapshots between up to three nodes and checks what arrives.
 
 mod files;
 mod messages;
@@ -21,8 +20,7 @@ use crate::{BlockBuilder, EntryKind};
 #[doc(hidden)]
 pub type TransportFailure = SuiteFailure<TransportSentence>;
 
-/// A network that the suite tests. A new network has no nodes. The suite creates a new harness for each
-/// check.
+/// The network under test. The suite creates a new harness, initially without nodes, for each check.
 pub trait TransportHarness {
     /// The transport under test.
     type Transport: Transport;
@@ -44,12 +42,12 @@ pub trait TransportHarness {
     /// The events of node `number` since the last call, in order.
     fn events(&mut self, number: u64) -> Vec<TransportEvent>;
 
-    /// Cuts the link between two nodes if `whole` is `false`, and repairs the link if `whole` is `true`.
+    /// Brings the link between two nodes up (`whole` is `true`) or down (`whole` is `false`).
     fn set_link(&mut self, one: u64, other: u64, whole: bool);
 }
 
 sentences! {
-    /// A requirement of the contract of [`Transport`].
+    /// A requirement of the [`Transport`] contract.
     TransportSentence {
         Unaltered: "a message is never altered",
         Sender: "each message is delivered with the id of its sender",
@@ -57,10 +55,10 @@ sentences! {
         Arrives: "messages between connected members arrive",
         Bounded: "queues are bounded",
         Told: "SendError or Unreachable reports messages that do not fit into the queue, or cannot arrive",
-        Lanes: "votes, heartbeats and answers do not wait for entries",
+        Lanes: "votes, heartbeats and responses are not queued behind entries",
         UnknownPeer: "a message to a peer without a known address is refused with UnknownPeer",
-        Greeted: "the first message to a node without a cluster is a greeting",
-        FileArrives: "an accepted transfer sends what the peer lacks, and finishes the sink",
+        Greeted: "a node without a cluster receives a Greeted event before its first message",
+        FileArrives: "an accepted transfer sends the missing chunks and finishes the sink",
         EndsOnce: "exactly one SnapshotSent follows each send_snapshot, and one SnapshotReceived each accept_snapshot",
         TruthfulEnd: "complete means that the sink has the whole file and has finished",
         OneAtATime: "a peer has at most one transfer at a time, and a second call fails at once",
@@ -85,7 +83,7 @@ fn id(number: u64) -> NodeId {
     NodeId::new(number).expect("nodes are numbered from 1")
 }
 
-/// A check of the suite, with its network.
+/// A running check and its network.
 struct Session<H> {
     check: Check,
     harness: H,
@@ -140,11 +138,11 @@ impl<H: TransportHarness> Session<H> {
         }
     }
 
-    /// Checks that node `to` receives a heartbeat of node `from`. `number` identifies the heartbeat.
+    /// Checks that a heartbeat, tagged with `number`, gets from node `from` to node `to`.
     fn talks(&mut self, from: u64, to: u64, number: u64) -> Checked {
         self.must_send(from, to, heartbeat(number))?;
         let got = messages(&self.told(to));
-        let found = format!("node {to} got {got:?}, and not heartbeat {number} of node {from}");
+        let found = format!("node {to} got {got:?}, but not heartbeat {number} from node {from}");
         self.check.require(got.contains(&(from, heartbeat(number))), TransportSentence::Arrives, found)
     }
 

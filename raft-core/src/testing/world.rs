@@ -50,8 +50,8 @@ pub struct Report {
     pub tally: Tally,
     /// The simulated time that the run took.
     pub simulated: Duration,
-    /// The time from the end of fault injection until a quorum served requests, in thousandths of an election
-    /// timeout. `None` if too many nodes were damaged to restore a working quorum.
+    /// The time from the end of fault injection until a quorum served requests, in thousandths of an election timeout.
+    /// `None` if disk corruption left no working quorum.
     pub recovered_in: Option<u64>,
 }
 
@@ -69,9 +69,9 @@ struct Site {
     is_down: bool,
     /// Whether the node restarts soon after its next crash.
     reboots: bool,
-    /// The disks of the node start no jobs before this time.
+    /// No disk job starts before this time.
     stalled_until: Time,
-    /// Whether the log's disk hangs, so that no sync starts.
+    /// Whether the log disk is hung, so that no fsync starts.
     is_stuck: bool,
     /// Whether the node stays down after a crash.
     is_abandoned: bool,
@@ -80,7 +80,7 @@ struct Site {
 const SITE_STREAM: u64 = 3 << 32;
 const WORLD_STREAM: u64 = 2;
 
-/// A simulated cluster, with the future events that act on it.
+/// A simulated cluster and its event queue.
 pub(super) struct World {
     seed: u64,
     plan: Plan,
@@ -97,7 +97,7 @@ pub(super) struct World {
     partitions: u32,
     /// No faults occur before this time.
     calm_until: Time,
-    /// Whether a membership change is scheduled for a retry, because there was no leader.
+    /// Whether a membership change found no leader and is scheduled for a retry.
     has_operator: bool,
     /// Whether the run is ending. Clients then retry their open requests, but start no new ones.
     is_closing: bool,
@@ -239,13 +239,13 @@ impl World {
         self.act(node, Action::Restart(seed))
     }
 
-    /// Reports to `node` that the process of `peer` has ended, if `node` can reach the machine of `peer`.
+    /// Notifies `node` that `peer`'s process has exited, provided that `peer`'s host is reachable.
     fn notice_end(&mut self, node: usize, peer: usize) -> Result<(), Violation> {
         let is_cut = self.network.is_cut(node, peer) || self.network.is_cut(peer, node);
         if is_cut || self.cluster.node(peer).is_up() { Ok(()) } else { self.act(node, Action::Gone(peer)) }
     }
 
-    /// Initializes the cluster on the first node. Repeats, because a crash can undo the initialization.
+    /// Initializes the cluster on the first node. Runs periodically, because a crash can undo initialization.
     fn initialize(&mut self) -> Result<(), Violation> {
         if self.plan.setup.founded {
             return Ok(());
@@ -342,8 +342,7 @@ impl World {
         }
     }
 
-    /// Schedules the restart of a node that is down, unless the node must stay down. In half of the cases,
-    /// the peers detect that the process has ended.
+    /// Schedules a restart for a crashed node, unless it must stay down. Half of the time, its peers detect the crash.
     fn schedule_restart(&mut self, node: usize) {
         let site = &mut self.sites[node];
         let ends = !std::mem::replace(&mut site.is_down, true);

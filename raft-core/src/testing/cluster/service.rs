@@ -1,4 +1,4 @@
-//! Runs the [`Service`] of an application in the process of a node.
+//! Runs an application's [`Service`] inside a simulated node.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,11 @@ use crate::testing::rules::name;
 
 pub(super) struct Serving {
     service: Box<dyn Service>,
-    /// The requests that the service has created but that are not yet submitted to the node.
+    /// Service requests not yet submitted to the node.
     new: Vec<Request>,
-    /// For each unanswered request: its ticket, and the id that the service has given it.
+    /// Maps each pending request's ticket to the id that the service assigned.
     waiting: BTreeMap<Ticket, u64>,
-    /// The answered requests, and whether they were successful.
+    /// The id of each completed request, and whether it succeeded.
     ended: Vec<(u64, bool)>,
 }
 
@@ -37,7 +37,7 @@ impl Cluster {
         Some(self.serving(node)?.service.encode(view, command, first))
     }
 
-    /// Passes an answer to the service of a node. Returns `false` if the request came from a client.
+    /// Reports a request's outcome to the node's service. Returns `false` if a client sent the request.
     pub(super) fn answer_service(&mut self, node: usize, ticket: Ticket, successful: bool) -> bool {
         let Some(serving) = self.serving(node) else { return false };
         let number = serving.waiting.remove(&ticket);
@@ -80,7 +80,7 @@ impl Cluster {
         stepped.map_err(|what| Violation::new(Rule::Application, format!("{}: {what}", name(id))))
     }
 
-    /// Whether the service of any member will send more requests even if no client request arrives.
+    /// Whether any member's service still has requests of its own to send.
     pub(in crate::testing) fn has_busy_service(&self) -> bool {
         let running = |place: usize| self.nodes[place].running.as_ref()?.serving.as_ref();
         self.members().into_iter().filter_map(running).any(|serving| !serving.service.is_idle())

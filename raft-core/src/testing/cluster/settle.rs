@@ -1,5 +1,5 @@
-//! Ends each step: the node flushes its driver, the checker checks the node, and the cluster takes the
-//! messages and answers of the node.
+//! The end of each simulation step: flushes the node's driver, checks the rules, and collects the node's outgoing
+//! messages and responses.
 
 use super::messages::digest;
 use super::transfers::{Transfer, TransferState};
@@ -14,8 +14,8 @@ use crate::transport::{TransferId, TransportEvent};
 use crate::types::NodeId;
 
 impl Cluster {
-    /// Finishes a step: flushes the node's driver, checks the rules, and collects the node's messages and
-    /// answers. Does nothing if the node is paused. Returns `false` if the node was already down.
+    /// Finishes a step: flushes the node's driver, checks the rules, and collects the node's messages and responses. Does
+    /// nothing if the node is paused. Returns `false` if the node was already down.
     pub(super) fn settle(&mut self, node: usize) -> Result<bool, Violation> {
         if !self.nodes[node].is_awake() {
             return Ok(self.nodes[node].is_up());

@@ -8,7 +8,7 @@ pub(super) struct Transfer {
     pub(super) offer: SnapshotOffer,
     pub(super) source: Box<dyn ChunkSource>,
     pub(super) state: TransferState,
-    /// Whether no chunk has arrived yet.
+    /// `true` until the first chunk arrives.
     pub(super) fresh: bool,
     /// The sender's start count (`incarnation`) when the transfer began, used to detect a restart.
     pub(super) sender: u64,
@@ -17,9 +17,9 @@ pub(super) struct Transfer {
 pub(in crate::testing) enum TransferState {
     /// The offer is in transit.
     Offered,
-    /// The receiver has the offer, and has not answered it yet.
+    /// The offer has arrived, but the receiver has not responded yet.
     Deciding,
-    /// The receiver has accepted the offer, and receives chunks.
+    /// The receiver accepted the offer and is receiving chunks.
     Accepted(Box<dyn ChunkSink>),
     /// The transfer has ended for the receiver, but the sender has not been notified yet.
     Ended { complete: bool },

@@ -10,7 +10,7 @@ use crate::testing::lock;
 use crate::transport::{SendError, TransferId, Transport};
 use crate::types::{ClusterId, NodeId};
 
-/// A call of a node to its [`Transport`].
+/// A recorded [`Transport`] call.
 pub(super) enum Outgoing {
     Message { to: NodeId, message: Message },
     Snapshot { to: NodeId, offer: SnapshotOffer, source: Box<dyn ChunkSource> },
@@ -18,7 +18,7 @@ pub(super) enum Outgoing {
     Refuse { transfer: TransferId },
 }
 
-/// Collects what a node sends. The cluster takes these calls after it has flushed the node's driver.
+/// Records a node's transport calls. The cluster processes them after flushing the node's driver.
 #[derive(Clone, Default)]
 pub(super) struct NodeTransport {
     outgoing: Arc<Mutex<Vec<Outgoing>>>,

@@ -2,8 +2,7 @@
 
 use crate::types::LogIndex;
 
-/// One action. `place` is the position of a message among the messages in flight. `slot` is the position of a
-/// node in the cluster.
+/// A state transition. `place` is an index into the in-flight messages, and `slot` is a node index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// A message arrives. If `again`, a copy stays in flight.
@@ -29,7 +28,7 @@ pub(super) enum Event {
     /// The power fails. The first `keeps` pending writes survive. If `part` is set, the term and the vote of
     /// the next write survive too.
     Crash { keeps: u8, part: bool },
-    /// The node starts with the data on its disk.
+    /// The node restarts from the data on its disk.
     Restart,
     /// A client proposes a command.
     Propose,

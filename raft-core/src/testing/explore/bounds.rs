@@ -3,19 +3,18 @@
 /// The events that an exploration allows, and how often they can happen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// The number of voters at the start, at most 5. If `changes` is not 0, the maximum is 4, because one
-    /// more node can join.
+    /// The initial number of voters: at most 5, or 4 if `changes` is nonzero, since one more node can then join.
     pub nodes: u8,
     /// The number of terms after the first one.
     pub terms: u8,
-    /// The number of commands that each log can have.
+    /// The maximum number of commands in each log.
     pub entries: u8,
     /// The maximum number of messages in flight, at most 6. If an event would exceed this maximum, the search
     /// instead tries dropping each of the messages in flight.
     pub messages: u8,
     /// The total number of crashes.
     pub crashes: u8,
-    /// The number of configurations that each log can have after the first one.
+    /// The maximum number of configuration entries in each log, excluding the initial configuration.
     pub changes: u8,
     /// The total number of reads.
     pub reads: u8,

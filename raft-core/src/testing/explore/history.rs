@@ -37,9 +37,9 @@ impl PathHistory {
         let checked = if is_changed { LogIndex::ZERO } else { before.commit() };
         if self.permanent.advance(raft, before.commit(), checked, others.clone().filter_map(Node::raft))? {
             let commit = usize::try_from(after.commit().0).expect("explored logs are short");
-            // If the leader has appended a configuration in this step, check both configurations. A quorum of
-            // the old configuration must have the committed entries up to and including that configuration's
-            // own entry. A quorum of the new configuration must have all committed entries.
+            // If the leader appended a configuration in this step, check both quorums. The old quorum must hold the
+            // committed entries up to and including the old configuration entry. The new quorum must hold all committed
+            // entries.
             let [earlier, later] = [members, after].map(configured_at);
             let length = if earlier < later { earlier.min(commit) } else { commit };
             check_quorum(after, length, members, others.clone())?;

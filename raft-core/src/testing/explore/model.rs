@@ -30,7 +30,7 @@ struct Reaction {
     is_relevant: bool,
 }
 
-/// Computes the next states, and caches the reaction of each node state to each event.
+/// Computes successor states, caching the result for each pair of node state and event.
 pub(super) struct Model {
     bounds: Bounds,
     pub(super) nodes: Interned<Node>,
@@ -38,7 +38,7 @@ pub(super) struct Model {
     histories: Interned<PathHistory>,
     reactions: foldhash::HashMap<(u32, Event), Reaction>,
     renamings: Vec<Renaming>,
-    /// The changes of the members that an operator can request.
+    /// The membership changes that an operator can request.
     pub(super) changes: Vec<Vec<MemberChange>>,
 }
 
@@ -59,8 +59,8 @@ impl Model {
         }
     }
 
-    /// The first state. The cluster has no leader. Each voter has the log that [`Bounds::logs`] specifies, or
-    /// a log with only the first configuration. The spare node, which can join later, has an empty log.
+    /// The initial state, in which there is no leader. Each voter's log comes from [`Bounds::logs`], and by default holds
+    /// only the initial configuration. The spare node, which can join later, has an empty log.
     pub(super) fn initial(&mut self) -> Result<State, Violation> {
         let voters = usize::from(self.bounds.nodes);
         let configuration = founder(voters, 0);
@@ -109,9 +109,9 @@ impl Model {
         if node.raft().is_none() {
             return add(Event::Restart);
         }
-        // Skip `Timeout` while a write is pending. After waiting a whole election timeout for the write, the
-        // node would assume that its disk hangs, and would not campaign. With `late_timers`, keep `Timeout`,
-        // because the write may have started just before the timer fires.
+        // Skip `Timeout` while a write is pending: after waiting a whole election timeout for the write, the node would
+        // consider its disk stalled and would not campaign. With `late_timers`, keep `Timeout`, because the write may
+        // have started just before the timer fires.
         let may_campaign = node.term() <= Term(u64::from(bounds.terms));
         if node.leads() || (may_campaign && (node.pending() == 0 || bounds.late_timers)) {
             add(Event::Timeout);
@@ -178,8 +178,8 @@ impl Model {
         Ok(all_fit.then_some(next))
     }
 
-    /// Adds the messages of node `slot` to those in flight. Pre-vote requests are answered at once instead,
-    /// unless `Bounds::questions` is set. Returns `false` if the messages exceed the in-flight limit.
+    /// Puts the messages sent by node `slot` in flight. Pre-vote requests are instead answered immediately, unless
+    /// `Bounds::questions` is set. Returns `false` if the in-flight limit is exceeded.
     fn post(&mut self, state: &mut State, slot: usize, sent: Sent) -> Result<bool, Violation> {
         let (mut all_fit, mut answers) = (true, Sent::new());
         for message in sent {
@@ -202,8 +202,8 @@ impl Model {
         Ok(all_fit & self.answer(state, slot, answers)?)
     }
 
-    /// Delivers the answers to a pre-vote, as long as the node is a pre-candidate. Granted pre-votes arrive
-    /// first, so the result does not depend on the order of the nodes.
+    /// Delivers pre-vote responses while the node remains a pre-candidate. Granted pre-votes arrive first, so the result
+    /// does not depend on node order.
     fn answer(&mut self, state: &mut State, slot: usize, mut answers: Sent) -> Result<bool, Violation> {
         let refuses = |answer: &u32| !matches!(&self.messages.get(*answer).message, Message::RequestVoteResponse(answer) if answer.granted);
         answers.sort_by_key(refuses);
@@ -273,7 +273,7 @@ impl Model {
         };
         state.nodes().iter().for_each(|node| add(self.nodes.prints(*node)));
         state.messages().iter().for_each(|message| add(self.messages.prints(*message)));
-        // The highest bits of the smallest sum are often 0. `Seen` needs them random, so reverse the bytes.
+        // The minimum tends to have leading zeros, but `Seen` needs random high bits, so reverse the bytes.
         sums.iter().min().map_or(0, |smallest| smallest.swap_bytes())
     }
 

@@ -29,7 +29,7 @@ use crate::types::{EntryId, HardState, LogIndex, NodeId, Term};
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3600);
 const HEARTBEAT: Duration = Duration::from_nanos(1);
 
-/// Exceeds each election timer, including the delay of a node with a slow disk.
+/// Longer than any election timeout, including the extra delay on a node with a slow disk.
 const LONG_WAIT: Duration = ELECTION_TIMEOUT.saturating_mul(3);
 
 /// Distinguishes entries that have the same index. A tag omits the payload, because all commands in the
@@ -112,8 +112,8 @@ impl Node {
         match event {
             Event::Deliver(message) => node.deliver(messages.get(message), &mut sent)?,
             Event::Timeout => {
-                // Advance the clock past the timeout, unless the timer is already overdue and a write is
-                // pending. In that case, a further delay would make the node assume that its disk hangs.
+                // Advance the clock past the timeout, unless the timer is already overdue and a write is pending: a
+                // further delay would then make the node consider its disk stalled.
                 if node.queue.is_empty() || !node.is_overdue() {
                     node.clock = node.clock + LONG_WAIT;
                 }
@@ -249,7 +249,7 @@ impl Node {
                 check_read(node, index, LogIndex(floor))?;
             }
             Effect::Halt(halt) => return Err(halted(node, halt)),
-            // Other effects answer callers, or belong to features that the exploration omits.
+            // The other effects are client responses, or belong to features that are not modelled.
             _ => {}
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! The model checker's visited set, which holds the fingerprint (hash) of every state found so far.
 //!
-//! The set is much larger than the CPU cache, so each lookup is a cache miss. Unlike a `HashSet`, this set can load the
-//! slots of many fingerprints at the same time.
+//! The set is much larger than the CPU cache, so each lookup is a cache miss. Unlike a `HashSet`, it can prefetch the
+//! slots for a whole batch of fingerprints.
 
 use std::hint::black_box;
 use std::mem;

@@ -10,8 +10,8 @@ const NONE: u32 = u32::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
     nodes: [u32; NODES],
-    /// The numbers of the messages in flight, ascending and distinct. A message that arrives twice stays in
-    /// flight after its first arrival.
+    /// The ids of the in-flight messages, sorted and unique. Duplication is modelled by leaving a message in flight after
+    /// its first delivery.
     messages: [u32; MESSAGES],
     pub(super) history: u32,
 }

@@ -15,11 +15,10 @@ use crate::types::NodeId;
 
 /// New ids for the nodes, used only to compute fingerprints.
 pub(super) struct Renaming {
-    /// The new id of each node, by its old id. The first element is unused, because no node has id 0.
+    /// Maps old node ids to new ones. The first element is unused, because no node has id 0.
     ids: Vec<u64>,
-    /// One pair for each start of each node: the number of earlier starts, and the id of the first read
-    /// request after the start. Request ids differ between nodes, so a fingerprint cannot use them directly.
-    /// It uses the number of earlier starts and the id's offset from the first id.
+    /// `(restart count, first read request id)` for each incarnation of each node. Request ids differ between nodes, so
+    /// fingerprints replace each id with the restart count and the id's offset from that incarnation's first id.
     first_requests: Vec<(u64, u64)>,
 }
 

@@ -18,7 +18,7 @@ pub(super) type Edge = (u32, Action);
 pub struct Counterexample {
     /// The broken rule.
     pub violation: Violation,
-    /// A description of each action, and the new states of the nodes that the action has changed.
+    /// A description of each action, followed by the new state of every node it changed.
     pub steps: Vec<String>,
 }
 
@@ -32,7 +32,7 @@ impl fmt::Display for Counterexample {
 }
 
 impl Counterexample {
-    /// Follows `trail` back to the first state. The action of `last` breaks the rule.
+    /// Follows `trail` back to the initial state. `last` is the edge that breaks the rule.
     pub(super) fn new(model: &mut Model, trail: &[Edge], last: Edge, violation: Violation) -> Box<Self> {
         let earlier = |(number, _): &Edge| Some(trail[number.checked_sub(1)? as usize]);
         let path: Vec<Edge> = iter::successors(Some(last), earlier).collect();

@@ -1,4 +1,4 @@
-//! Tests the store with failed syncs and damaged payloads.
+//! Tests the store with failed fsyncs and corrupt payloads.
 
 use super::script::{append, block, fill, payload, truncate, with_vote};
 use super::session::Session;
@@ -48,12 +48,12 @@ fn failed_sync<H: LogHarness>(mut session: Session<H>) -> Checked<bool> {
     Ok(true)
 }
 
-/// Damages an entry while the store is closed. The store must report the damage, or return the original bytes
-/// from another copy.
+/// Corrupts an entry while the store is closed. The store must report the corruption, or return the original bytes from
+/// another copy.
 fn damaged_entry<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     session.write(with_vote(1, 1, append([block(1, 1, 5)])))?;
-    // Adds durable writes after the entry that will be damaged. Otherwise the store could mistake the damage
-    // for a torn write at the end of the log.
+    // Add durable writes after the target entry, so that the store cannot mistake the corruption for a torn write at the
+    // end of the log.
     for first in [6, 11, 16] {
         session.write(append([block(1, first, first + 4)]))?;
     }
@@ -72,7 +72,7 @@ fn damaged_entry<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked 
             Err(ReadFailure::Damaged { index: named, .. }) if named == damaged_index => is_named = true,
             Ok(blocks) if blocks.iter().all(|block| block.verify().is_ok()) => {}
             other => {
-                let found = format!("read {request:?} over damaged entry {index} is answered by {other:?}");
+                let found = format!("read {request:?} over damaged entry {index} returned {other:?}");
                 return Err(session.check.failure(LogSentence::Verified, found));
             }
         }
@@ -81,14 +81,14 @@ fn damaged_entry<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked 
     if is_named { repair(session, index) } else { Ok(()) }
 }
 
-/// Repairs a damaged entry with `Write::fill`, as `Raft` does when it receives a copy from another node. The
-/// write also includes undamaged entries. Neither later writes nor a restart may undo the repair.
+/// Repairs a corrupt entry with `Write::fill`, as `Raft` does when it receives a copy from another node. The write also
+/// includes intact entries. Neither later writes nor a restart may undo the repair.
 fn repair<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
     let through = (index + 2).min(20);
     session.submit(fill([block(1, index, through)]));
     session.submit(append([block(1, 21, 22)]));
     let events = session.run()?;
-    let found = format!("a fill of entry {index} ends with {events:?}");
+    let found = format!("repairing entry {index} produced the events {events:?}");
     session.check.require(events.is_empty() && session.queued.is_empty(), LogSentence::Fills, found)?;
     expect_filled(&mut session, index, 22)?;
     session.write(truncate(21, [block(1, 21, 25)]))?;
@@ -110,7 +110,7 @@ fn repair<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked {
 fn expect_filled<H: LogHarness>(session: &mut Session<H>, index: u64, last: u64) -> Checked {
     let read = session.expect_read(1, last, usize::MAX);
     read.map_err(|failure| {
-        let found = format!("after a fill of entry {index}, {}", failure.found);
+        let found = format!("after repairing entry {index}, {}", failure.found);
         session.check.failure(LogSentence::Fills, found)
     })
 }

@@ -33,9 +33,9 @@ fn fill_up<H: LogHarness>(session: &mut Session<H>) -> Checked {
         let first = session.submitted.last().index.0 + 1;
         session.submit(append([block(1, first, first + 9)]));
         let others = session.run()?;
-        let found = format!("a full disk causes {others:?}");
+        let found = format!("unexpected events on a full disk: {others:?}");
         session.check.require(others.is_empty(), LogSentence::Full, found)?;
-        let found = "writes wait, but the store does not report a full disk";
+        let found = "writes are blocked, but the store has not reported a full disk";
         session.check.require(session.queued.is_empty() || session.reports_full, LogSentence::Full, found)?;
     }
     session.expect_contents()

@@ -1,5 +1,4 @@
-//! Checks whether the contract allows the log that a store has recovered. If not, determines which
-//! requirement the store violates.
+//! Validates a recovered log against the contract, and identifies which requirement, if any, was violated.
 
 use super::session::Session;
 use super::{Checked, LogHarness, LogSentence, SuiteFailure};
@@ -7,14 +6,13 @@ use crate::storage::Recovered;
 use crate::testing::sim_log::LogImage;
 
 impl<H: LogHarness> Session<H> {
-    /// Checks the log that a store has recovered after it was closed. The log must contain all durable
-    /// writes, and nothing else.
+    /// Checks that the log recovered after a clean shutdown contains exactly the durable writes.
     pub(super) fn expect_recovered(&self, recovered: &Recovered) -> Checked {
         let found = format!("{}, expected {}", describe(recovered), describe(&self.durable.recovered()));
         self.check.require(self.matching(&self.durable, recovered).is_some(), LogSentence::Recovered, found)
     }
 
-    /// Checks the log that a store has recovered after a crash, and returns this log.
+    /// Validates and returns the log recovered after a crash.
     pub(super) fn judge(&self, recovered: &Recovered) -> Checked<LogImage> {
         let allowed: Vec<LogImage> = self.durable.crash_outcomes(&self.queued).collect();
         let log = allowed.iter().find_map(|log| self.matching(log, recovered));
@@ -57,7 +55,7 @@ impl<H: LogHarness> Session<H> {
         };
         let (durable, submitted) = (self.durable.recovered(), self.submitted.recovered());
         let found = format!(
-            "a crash leaves {}, where {} was durable and {} submitted",
+            "after a crash, the store recovered {}; durable state: {}; submitted state: {}",
             describe(recovered),
             describe(&durable),
             describe(&submitted)

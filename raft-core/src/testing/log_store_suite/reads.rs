@@ -1,4 +1,4 @@
-//! Tests the answers to reads: ranges, size limits, and reads that race with writes.
+//! Tests reads: ranges, size limits, and races with writes.
 
 use super::script::{append, block, configuration_block, reset, truncate, two_term_block, with_vote};
 use super::session::Session;
@@ -23,14 +23,14 @@ fn ranges<H: LogHarness>(mut session: Session<H>) -> Checked {
         for max_bytes in [0, 1, 100, 700, 3000, 10_000] {
             session.expect_read(from, 17, max_bytes)?;
         }
-        // The range continues after the last entry. The answer must contain only the entries that exist.
+        // A range that extends past the last entry must return only the entries that exist.
         session.expect_read(from, 30, usize::MAX)?;
     }
     session.expect_read(18, 20, usize::MAX)
 }
 
-/// The answer to a read that races with a truncation can contain the old entries or the new ones. No entry
-/// may combine an old term with a new payload, or the reverse.
+/// A read that races with a truncation may return either the old or the new entries. No entry may combine an old term
+/// with a new payload, or vice versa.
 fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> Checked {
     session.write(with_vote(2, 1, append([block(1, 1, 12)])))?;
     let old = session.durable.clone();
@@ -42,7 +42,7 @@ fn race_with_truncation<H: LogHarness>(mut session: Session<H>) -> Checked {
     let all: Vec<_> = old.entries().chain(session.submitted.entries()).collect();
     let known = found.iter().all(|entry| all.contains(entry));
     let ids: Vec<_> = found.iter().map(|entry| entry.id.to_string()).collect();
-    let holds = format!("the answer holds entries {ids:?}");
+    let holds = format!("the read returned entries {ids:?}");
     session.check.require(found.len() >= 5 && contiguous && known, LogSentence::Reads, holds)?;
     session.settle()?;
     session.expect_contents()?;

@@ -1,4 +1,4 @@
-//! Tests that a store has all durable writes after it was closed and opened again.
+//! Tests that all durable writes survive closing and reopening the store.
 
 use super::script::{append, block, scripts, vote};
 use super::session::Session;

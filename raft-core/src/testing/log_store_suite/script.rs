@@ -110,7 +110,7 @@ fn resets() -> [Script; 2] {
             ],
         ),
         (
-            "a reset inside the log, which has another entry there",
+            "a reset at an index that holds a conflicting entry",
             vec![vec![append([block(3, 11, 12)]), with_vote(4, 0, reset(inside, [block(3, 9, 10)]))]],
         ),
     ]
@@ -157,8 +157,7 @@ pub(in crate::testing) fn block(term: u64, from: u64, through: u64) -> Block {
     builder.finish(LogIndex(from), Term(term)).expect("a range of at least one entry")
 }
 
-/// One block with entries of two terms. The entries before `split` are of term `first`, and the others are of
-/// term `second`.
+/// A block that spans two terms: `first` for the entries before `split`, and `second` for the rest.
 pub(super) fn two_term_block(first: u64, second: u64, from: u64, split: u64, through: u64) -> Block {
     let (head, tail) = (block(first, from, split - 1), block(second, split, through));
     let mut header = head.header();
@@ -167,7 +166,7 @@ pub(super) fn two_term_block(first: u64, second: u64, from: u64, split: u64, thr
     header.runs.push(tail.runs()[0]);
     let table = [&head.table()[..], tail.table()].concat();
     let payload = [&head.payload()[..], tail.payload()].concat();
-    Block::from_parts(header, table.into(), payload.into()).expect("two contiguous blocks make one")
+    Block::from_parts(header, table.into(), payload.into()).expect("contiguous blocks can be merged")
 }
 
 /// The payload of a normal entry in [`block`].

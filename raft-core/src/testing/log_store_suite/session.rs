@@ -26,7 +26,7 @@ pub(super) struct Session<H: LogHarness> {
     pub(super) floor: SnapshotMeta,
     /// The store is allowed to remove the entries through this index.
     pub(super) may_drop: LogIndex,
-    /// Whether the store's latest report on disk space says that the disk is full.
+    /// Whether the store last reported the disk as full.
     pub(super) reports_full: bool,
     last_id: WriteId,
     last_durable: WriteId,
@@ -71,7 +71,7 @@ impl<H: LogHarness> Session<H> {
         self.store().submit(write);
     }
 
-    /// Submits a write, which must become durable.
+    /// Submits a write and checks that it becomes durable.
     pub(super) fn write(&mut self, write: Write) -> Checked {
         self.submit(write);
         self.settle()
@@ -100,10 +100,10 @@ impl<H: LogHarness> Session<H> {
                 LogEvent::Failed(_) => LogSentence::Poisoned,
                 _ => LogSentence::Reads,
             };
-            return Err(self.check.failure(sentence, format!("the store reports {event:?} without a cause")));
+            return Err(self.check.failure(sentence, format!("the store unexpectedly reported {event:?}")));
         }
         let Some(write) = self.queued.front() else { return Ok(()) };
-        let found = format!("the idle store never reports write {:?} durable", write.id);
+        let found = format!("the store went idle without reporting write {:?} as durable", write.id);
         Err(self.check.failure(LogSentence::Cumulative, found))
     }
 
@@ -114,7 +114,7 @@ impl<H: LogHarness> Session<H> {
                 LogEvent::Durable(id) if id <= self.last_durable || id > self.last_id => {
                     let (last, durable) = (self.last_id, self.last_durable);
                     let found =
-                        format!("{id:?} is reported after {durable:?}, with {last:?} the last submitted");
+                        format!("{id:?} was reported durable after {durable:?} (last submitted: {last:?})");
                     return Err(self.check.failure(LogSentence::Cumulative, found));
                 }
                 LogEvent::Durable(id) => {
@@ -157,12 +157,12 @@ impl<H: LogHarness> Session<H> {
         }
     }
 
-    /// Reads a range, and compares the answer with the durable log.
+    /// Reads a range and compares the result with the durable log.
     pub(super) fn expect_read(&mut self, from: u64, through: u64, max_bytes: usize) -> Checked {
         let request = self.ask(from, through, max_bytes);
         let answer = self.answer(&request)?;
         let blocks = answer.map_err(|failure| {
-            let found = format!("read {request:?} of durable entries is answered by {failure:?}");
+            let found = format!("read {request:?} of durable entries failed with {failure:?}");
             self.check.failure(LogSentence::Reads, found)
         })?;
         let mut expected: Vec<_> = self.durable.entries().collect();
@@ -173,7 +173,7 @@ impl<H: LogHarness> Session<H> {
             let [found, expected] =
                 [&found, &expected].map(|entries| entries.get(same).map(|entry| entry.id));
             let found = format!(
-                "entry {same} of the answer to {request:?} is {found:?}, expected {expected:?} as it was written"
+                "entry {same} returned by {request:?} is {found:?}, expected {expected:?} with its original contents"
             );
             return Err(self.check.failure(LogSentence::Reads, found));
         }
@@ -199,8 +199,8 @@ impl<H: LogHarness> Session<H> {
         Ok(())
     }
 
-    /// Updates the model after a compaction, which the store may perform at any time. Reads the model's first
-    /// entry from the store. If the entry is gone, compacts the model to the store's first index.
+    /// Brings the model up to date with compaction, which the store may perform at any time. If the store no longer holds
+    /// the model's first entry, compacts the model to match.
     fn learn_base(&mut self) -> Checked {
         let first = self.durable.base().index.next();
         if first > self.may_drop {
@@ -219,7 +219,7 @@ impl<H: LogHarness> Session<H> {
         Ok(())
     }
 
-    /// Checks that a read of a removed entry fails, and that the answer contains the first index of the log.
+    /// Checks that reading a compacted entry fails with an error that reports the log's first index.
     pub(super) fn expect_compacted(&mut self, index: u64) -> Checked {
         let first = self.durable.base().index.next();
         let request = self.ask(index, index, usize::MAX);
@@ -253,9 +253,8 @@ impl<H: LogHarness> Session<H> {
         Ok(recovered)
     }
 
-    /// Crashes the store and opens it again. The contract must allow the log that the store recovers. Returns
-    /// whether the store had reported all writes as durable before the crash, or `None` if the harness does
-    /// not support crashes.
+    /// Crashes and reopens the store, then validates the recovered log. Returns whether the store had reported all writes
+    /// as durable before the crash, or `None` if the harness does not support crashes.
     pub(super) fn crash(&mut self, crash: Crash) -> Checked<Option<bool>> {
         let store = self.store.take().expect("the store is open between session calls");
         let Some(events) = self.harness.crash(store, crash) else { return Ok(None) };

@@ -70,7 +70,7 @@ impl<H: LogHarness> Walk<H> {
         self.session.submit(append(blocks));
     }
 
-    /// Replaces entries at the end of the log by entries of a new term, as a follower of a new leader does.
+    /// Overwrites the log's tail with entries from a new term, as a follower does after a leader change.
     fn overwrite(&mut self) {
         let held = self.session.submitted.base().index.max(self.session.may_drop).0;
         if self.last() == held {

@@ -1,11 +1,11 @@
-//! Compares the messages that a node sends and the entries that it applies with its disk. `[Raft Figure 2]`
+//! Checks that a node persists the required state before it sends a message or applies an entry. `[Raft Figure 2]`
 
 use super::{Rule, Violation, name};
 use crate::raft::message::{AppendOutcome, Message};
 use crate::time::Time;
 use crate::types::{EntryId, HardState, LogIndex, NodeId};
 
-/// The data that must be on the disk of the sender before it sends a message.
+/// What must be on the sender's disk before a message is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::testing) enum Needs {
     Nothing,
@@ -22,7 +22,7 @@ pub(in crate::testing) trait Sender {
     fn disk_hard_state(&self) -> HardState;
     /// Whether the log on disk equals the log in memory through `index`.
     fn has_on_disk(&self, index: LogIndex) -> bool;
-    /// Whether `entry` is on disk: in the log, or in a snapshot, even a damaged one.
+    /// Whether `entry` is on disk, in the log or in a (possibly corrupt) snapshot.
     fn disk_holds(&self, entry: EntryId) -> bool;
     fn describe_disk(&self) -> String;
 }
@@ -41,8 +41,7 @@ impl Needs {
             // A response that echoes the heartbeat's send time extends the leader's lease. The lease relies
             // on the follower staying in this term or a later one, even after a crash.
             Message::HeartbeatResponse(response) if response.sent_at > Time::ZERO => Self::Term,
-            // Only the leader of a term sends these messages. The term of the leader has been durable since
-            // its campaign.
+            // Only a leader sends these messages, and it persisted its term when it campaigned.
             Message::AppendEntries(_) | Message::Heartbeat(_) | Message::Committed(_) => Self::Term,
             Message::RequestVote(_)
             | Message::RequestVoteResponse(_)
@@ -69,12 +68,12 @@ impl Needs {
     }
 }
 
-/// An applied entry can become part of a snapshot, so a power failure must not remove the entry.
+/// Checks that an applied entry is on disk. It may end up in a snapshot, so it must survive a power failure.
 pub(in crate::testing) fn check_applied(node: &impl Sender, entry: EntryId) -> Result<(), Violation> {
     if node.disk_holds(entry) { Ok(()) } else { Err(not_durable(node, &format!("applies entry {entry}"))) }
 }
 
-/// A node acts before the necessary data is on its disk. `does` is the action, such as "applies entry 5".
+/// The violation for a node that acted on non-durable data. `does` is the action, such as "applies entry 5".
 pub(in crate::testing) fn not_durable(node: &impl Sender, does: &str) -> Violation {
     let what = format!("{} {does}, but its disk holds {}", name(node.id()), node.describe_disk());
     Violation::new(Rule::Durability, what)

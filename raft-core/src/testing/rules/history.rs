@@ -37,9 +37,9 @@ impl SafetyHistory {
         self.check_complete(leader)
     }
 
-    /// Checks Leader Completeness: the log of a leader has all entries that were committed in earlier terms.
-    /// Entries committed in later terms are exempt. Delayed votes can elect a leader after the leader of a
-    /// later term has already committed entries.
+    /// Checks Leader Completeness: a leader's log contains every entry committed in an earlier term. Entries committed in
+    /// later terms are exempt, because delayed votes can elect a leader after a newer leader has already committed
+    /// entries.
     fn check_complete(&self, leader: &Raft) -> Result<(), Violation> {
         let known = usize::try_from(leader.commit_index().0).unwrap_or(usize::MAX);
         let leads = leader.hard_state().current_term;
@@ -47,9 +47,9 @@ impl SafetyHistory {
         earlier.try_for_each(|(entry, _)| check_has(leader, *entry, "leads a later term"))
     }
 
-    /// Checks `node` after a change of its log or its commit index, and records new committed entries.
-    /// `before` is its previous commit index. An earlier call has checked the log through entry `checked`.
-    /// Returns whether `node` is the first to commit an entry.
+    /// Checks `node` after its log or commit index changed, and records newly committed entries. `before` is its previous
+    /// commit index, and entries through `checked` have already been verified. Returns whether `node` is the first to
+    /// commit an entry.
     pub(in crate::testing) fn advance<'a>(
         &mut self,
         node: &Raft,

@@ -9,7 +9,7 @@ use super::file_data::FileData;
 use super::names::{Entry, Names, Node, absolute};
 use super::power::PowerLoss;
 
-/// The disk that the handles of a [`SimFs`](super::SimFs) share.
+/// The disk state shared by all clones of a [`SimFs`](super::SimFs).
 #[derive(Default)]
 pub(super) struct Disk {
     pub(super) seed: u64,

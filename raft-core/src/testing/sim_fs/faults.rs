@@ -1,4 +1,4 @@
-//! Plans the faults of a simulated disk, and records its operations.
+//! Fault injection and operation logging for a simulated disk.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -28,7 +28,7 @@ pub enum OperationKind {
     SyncDir,
 }
 
-/// An operation of the code under test.
+/// A disk operation performed by the code under test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     /// The kind of the operation.
@@ -37,11 +37,11 @@ pub struct Operation {
     pub path: PathBuf,
 }
 
-/// The error of each call after the simulated process has ended.
+/// The error that every call returns once the simulated process has crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("simulated crash at operation {operation}")]
 pub struct Crashed {
-    /// The operation that did not return, counted from 0.
+    /// The 0-based number of the operation at which the process crashed.
     pub operation: u64,
 }
 
@@ -93,7 +93,7 @@ impl Faults {
         })
     }
 
-    /// The number of bytes that a failing write of `bytes` bytes writes to the cache.
+    /// How many bytes of a failing write reach the cache. `bytes` is the write's full length.
     pub(super) fn broken_write(&self, seed: u64, bytes: usize) -> usize {
         draw_below(seed, 1, self.log.len() as u64, bytes as u64 + 1) as usize
     }

@@ -52,8 +52,7 @@ impl FileData {
     pub(super) fn set_len(&mut self, length: usize) {
         let old = self.cached.len();
         Arc::make_mut(&mut self.cached).resize(length, 0);
-        // The disk can still have old bytes from before a truncation. The new zeros replace them, so these
-        // sectors are dirty.
+        // Mark the zero-filled sectors dirty, because the disk may still hold data from before a truncation.
         self.dirty.extend(old / SECTOR_BYTES..length.min(self.durable.len()).div_ceil(SECTOR_BYTES));
         self.dirty.split_off(&length.div_ceil(SECTOR_BYTES));
     }

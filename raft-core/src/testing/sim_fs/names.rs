@@ -51,7 +51,7 @@ impl Names {
         self.cached.get(path).copied()
     }
 
-    /// The file or directory at `path`, if it exists. Fails if the directory that should contain it does not exist.
+    /// Looks up the file or directory at `path`. Fails if the parent directory does not exist.
     pub(super) fn find(&self, path: &Path) -> io::Result<Option<Entry>> {
         let above = path.ancestors().skip(1).find_map(|above| Some((above, self.get(above)?)));
         match above {

@@ -21,17 +21,17 @@ pub enum PowerLoss {
     AllBut(usize),
     /// Only this effect survives.
     Only(usize),
-    /// The effects whose bit is set survive. Effect 0 has the lowest bit.
+    /// A bitmask of the surviving effects, with effect 0 in the lowest bit.
     Subset(u64),
 }
 
-/// If there are at most this many effects, [`PowerLoss::choices`] includes every subset of them.
+/// The maximum number of effects for which [`PowerLoss::choices`] includes every subset.
 const EXHAUSTIVE: usize = 6;
-/// If there are more than [`EXHAUSTIVE`] effects, [`PowerLoss::choices`] includes this many random subsets.
-/// Half of them have torn sectors.
+/// The number of random subsets that [`PowerLoss::choices`] includes when there are more than [`EXHAUSTIVE`] effects.
+/// Half of the subsets have torn sectors.
 const SAMPLES: u64 = 16;
-/// If there are more than [`EXHAUSTIVE`] effects, [`PowerLoss::choices`] also selects up to this many of
-/// them. Each selected effect adds two choices: only this effect survives, or only this effect is lost.
+/// The maximum number of effects for which [`PowerLoss::choices`] adds an `Only` and an `AllBut` choice when there are
+/// more than [`EXHAUSTIVE`] effects.
 const SINGLED_OUT: usize = 32;
 
 impl PowerLoss {

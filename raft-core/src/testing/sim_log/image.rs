@@ -18,12 +18,12 @@ pub struct LogImage {
     pub hard_state: HardState,
     base: EntryId,
     blocks: VecDeque<Block>,
-    /// The entries whose payloads are damaged.
+    /// The entries whose payloads are corrupt.
     damaged: BTreeSet<LogIndex>,
-    /// Whether damage has removed durable entries from the end of the log. If so, the node must not vote for
-    /// candidates that lack these entries.
+    /// Records whether durable entries at the log's tail were lost to corruption. If so, the node must not vote for
+    /// candidates that are missing those entries.
     floor: VoteFloor,
-    /// The entries that damage has removed. Only the checker uses them; a real log has no such record.
+    /// The entries lost to corruption. Used only by the checker; a real log has no such record.
     lost: BTreeSet<EntryId>,
 }
 
@@ -173,8 +173,8 @@ impl LogImage {
         }
     }
 
-    /// Removes up to `count` durable entries from the end of the log, as damage can do. If `known` is set,
-    /// the log records the id of the last lost entry. Returns whether the log has lost any entries.
+    /// Simulates corruption by dropping up to `count` durable entries from the log's tail. If `known` is set, the log
+    /// records the id of the last lost entry. Returns whether any entries were dropped.
     pub fn lose_tail(&mut self, count: u64, known: bool) -> bool {
         let last = self.last();
         let from = LogIndex(last.index.0.saturating_sub(count)).max(self.base.index).next();
@@ -192,8 +192,8 @@ impl LogImage {
         true
     }
 
-    /// Whether damage has removed this entry, and the log has not caught up since. Until the log catches up,
-    /// the node votes only for candidates that have this entry.
+    /// Whether `entry` was lost to corruption and the log has not caught up since. Until it does, the node votes only for
+    /// candidates that have the entry.
     pub(in crate::testing) fn has_lost(&self, entry: EntryId) -> bool {
         self.lost.contains(&entry)
     }
@@ -238,7 +238,7 @@ impl LogImage {
         (log.base.index == index).then_some(log)
     }
 
-    /// Answers a read.
+    /// Serves a read request.
     ///
     /// # Errors
     /// See [`ReadFailure`].
@@ -283,7 +283,7 @@ impl LogImage {
         let readable = self.entries().filter(|entry| !self.damaged.contains(&entry.id.index));
         let configurations = readable.filter(|entry| entry.kind == EntryKind::Configuration).map(|entry| {
             let decoded = Configuration::decode(entry.payload);
-            (entry.id.index, decoded.expect("it was encoded when it was appended"))
+            (entry.id.index, decoded.expect("appended configurations are validly encoded"))
         });
         Recovered {
             hard_state: self.hard_state,
@@ -311,14 +311,14 @@ impl LogImage {
         (is_intact && is_unique()).then(|| payload.to_vec())
     }
 
-    /// The first index after `after` at which an entry is damaged or lost.
+    /// The index of the first corrupt or lost entry past `after`.
     #[must_use]
     pub fn first_damaged(&self, after: LogIndex) -> Option<LogIndex> {
         let lost = self.lost.first().map(|_| self.last().index.max(after).next());
         self.damaged.range(after.next()..).next().copied().or(lost)
     }
 
-    /// Replaces the payload of a damaged entry. Does nothing if the entry is intact or has another term.
+    /// Repairs a corrupt entry's payload. Does nothing if the entry is intact or its term differs.
     fn fill(&mut self, entry: EntryRef<'_>) {
         let index = entry.id.index;
         if self.damaged.contains(&index) && self.term_at(index) == Some(entry.id.term) {
@@ -342,7 +342,7 @@ impl LogImage {
         edit(&mut payload[start..start + length]);
         let edited = Block::from_parts(block.header(), block.table().clone(), payload.into());
         let at = self.blocks.partition_point(|block| block.last_index() < index);
-        self.blocks[at] = edited.expect("the same lengths as before");
+        self.blocks[at] = edited.expect("the edit does not change any lengths");
         true
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::snapshot::{SnapshotInfo, SnapshotMeta, SnapshotView};
 use crate::testing::sim_fs::flip_each;
 
-/// The size of a chunk, so small that even small snapshots have several chunks.
+/// Deliberately tiny, so that even small snapshots span several chunks.
 const CHUNK_BYTES: u32 = 64;
 
 const KEPT: usize = 2;
@@ -15,7 +15,7 @@ const KEPT: usize = 2;
 /// A snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotFile {
-    /// The description of the snapshot.
+    /// The snapshot's metadata.
     pub info: SnapshotInfo,
     /// The bytes of the file.
     pub bytes: Bytes,
@@ -39,7 +39,7 @@ impl SnapshotFile {
     }
 }
 
-/// The digest of a file. A CRC can replace the usual BLAKE3 hash, because no other store verifies the digest.
+/// Computes a file's digest. A CRC stands in for the usual BLAKE3 hash, because no other store verifies it.
 fn digest(bytes: &[u8]) -> [u8; 32] {
     let mut digest = [0; 32];
     digest[..4].copy_from_slice(&crc32fast::hash(bytes).to_le_bytes());
@@ -79,7 +79,7 @@ impl SnapshotImage {
         self.files.truncate(self.files.len().saturating_sub(count));
     }
 
-    /// Removes the files that fail verification. Returns their descriptions.
+    /// Removes the files that fail verification and returns their metadata.
     pub(super) fn set_aside_damaged(&mut self) -> Vec<SnapshotInfo> {
         let damaged = self.files.extract_if(.., |file| file.verify().is_err());
         damaged.map(|file| file.info).collect()

@@ -27,7 +27,7 @@ fn in_turn<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     }
     let events = session.events();
     let [first, second] = &events[..] else {
-        let found = format!("two snapshots are created, and {events:?} reported");
+        let found = format!("expected one event for each of two snapshots, got {events:?}");
         return Err(session.check.failure(SnapshotSentence::Reported, found));
     };
     session.expect_created(first, 3)?;

@@ -1,4 +1,4 @@
-//! Tests the store with failed syncs, damaged files, and state machines that fail to write their state.
+//! Tests the store with failed fsyncs, corrupt files, and state machines that fail to write their state.
 
 use super::session::Session;
 use super::{Checked, SnapshotHarness, SnapshotSentence};
@@ -26,7 +26,7 @@ fn expect_failed<H: SnapshotHarness>(session: &mut Session<H>, index: u64, bad_s
     session.begin_create(index, bad_state);
     let event = session.event()?;
     let fails = matches!(event, SnapshotEvent::Failed { last, received: false, .. } if last.index.0 == index);
-    let found = format!("a snapshot that cannot be made ends with {event:?}");
+    let found = format!("a snapshot job that should have failed reported {event:?}");
     session.check.require(fails, SnapshotSentence::NothingLost, found)?;
     session.expect_serves(SnapshotSentence::NothingLost)
 }
@@ -59,8 +59,8 @@ fn damaged_snapshot<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.reopen(SnapshotSentence::Served)
 }
 
-/// The store must keep the newest two of three snapshots. The suite damages the newest one, so the store must
-/// serve the second newest. Once that one is damaged too, the store must have no snapshot.
+/// Checks that the store keeps only the newest two of three snapshots. After the newest is corrupted, the store must
+/// serve the second newest. After that is corrupted too, no snapshot may remain.
 fn retention<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     session.create(5)?;
     session.create(6)?;
@@ -70,7 +70,7 @@ fn retention<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     expect_after_damage(&mut session, None)
 }
 
-/// Damages the newest snapshot. The store must then serve `next`.
+/// Corrupts the newest snapshot, and checks that the store falls back to `next`.
 fn expect_after_damage<H: SnapshotHarness>(session: &mut Session<H>, next: Option<SnapshotInfo>) -> Checked {
     let index = session.newest.as_ref().expect("the caller has created a snapshot").meta.last.index.0;
     session.reopen_damaged(Some(index))?;

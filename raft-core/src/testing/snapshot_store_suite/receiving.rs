@@ -1,4 +1,4 @@
-//! Tests that the store receives snapshots, and refuses incomplete and damaged ones.
+//! Tests that the store receives snapshots, and rejects incomplete or corrupt ones.
 
 use std::io::{self, ErrorKind};
 
@@ -9,7 +9,7 @@ use crate::storage::SnapshotStore;
 pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H, shipment: &Shipment) -> Checked {
     whole(Session::open("receiving a snapshot", fresh())?, shipment)?;
     unfinished(Session::open("receiving half a snapshot", fresh())?, shipment)?;
-    wrong_chunks(Session::open("receiving chunks that do not fit", fresh())?, shipment)?;
+    wrong_chunks(Session::open("receiving invalid chunks", fresh())?, shipment)?;
     wrong_bytes(Session::open("receiving a flipped bit", fresh())?, shipment)?;
     resume(Session::open("resuming a snapshot transfer", fresh())?, shipment)
 }
@@ -56,7 +56,7 @@ fn wrong_chunks<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment
             session.check.failure(SnapshotSentence::ChunkRefused, found)
         })?;
     }
-    let found = "finish accepts a file without chunk 0";
+    let found = "`finish` accepted a file without chunk 0";
     session.check.require(refused(sink.finish()), SnapshotSentence::FinishRefused, found)?;
     drop(sink);
     session.expect_no_publish(&shipment.info)?;
@@ -72,7 +72,7 @@ fn wrong_bytes<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment)
     mislabelled.info.digest[31] ^= 1;
     for wrong in [damaged, mislabelled] {
         let is_refused = refused(wrong.send(session.store(), None));
-        let found = "finish accepts a wrong digest";
+        let found = "`finish` accepted a wrong digest";
         session.check.require(is_refused, SnapshotSentence::FinishRefused, found)?;
         session.expect_no_publish(&wrong.info)?;
         session.reopen(SnapshotSentence::Served)?;
@@ -85,7 +85,7 @@ fn resume<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) -> C
     session.send(shipment, Some(2))?;
     let have = session.store().sink(&shipment.offer()).have();
     let has_both = have.is_ok_and(|have| have.contains(0) && have.contains(1));
-    let found = "the second sink lacks the chunks of the first";
+    let found = "the resumed transfer lost chunks that were already received";
     session.check.require(has_both, SnapshotSentence::Resumed, found)?;
     session.send(shipment, Some(1))?;
     session.receive(shipment)?;

@@ -9,7 +9,7 @@ use crate::testing::dice::draw;
 use crate::testing::suite::{Check, Crash, snapshot};
 use crate::types::{EntryId, LogIndex, Term};
 
-/// The state of a state machine, for a snapshot. If `fails` is set, `write_to` fails after half of the bytes.
+/// A fake state machine view. If `fails` is set, `write_to` fails halfway through.
 pub(super) struct State {
     pub(super) bytes: Vec<u8>,
     pub(super) fails: bool,
@@ -97,7 +97,7 @@ impl<H: SnapshotHarness> Session<H> {
     /// Runs the store until it is idle. Returns its only event.
     pub(super) fn event(&mut self) -> Checked<SnapshotEvent> {
         let mut events = self.events();
-        let found = format!("one job is followed by {events:?}");
+        let found = format!("the job produced {events:?} instead of exactly one event");
         self.check.require(events.len() == 1, SnapshotSentence::Reported, found)?;
         Ok(events.remove(0))
     }
@@ -132,7 +132,7 @@ impl<H: SnapshotHarness> Session<H> {
                 Ok(())
             }
             other => {
-                let found = format!("creating the snapshot of {index} ends with {other:?}");
+                let found = format!("creating the snapshot at index {index} reported {other:?}");
                 Err(self.check.failure(SnapshotSentence::Reported, found))
             }
         }
@@ -190,7 +190,7 @@ impl<H: SnapshotHarness> Session<H> {
         if meta != info.meta || bytes != state(last.index.0) {
             return Err(format!("the reader gives {} bytes that are not the state at {last}", bytes.len()));
         }
-        if ship(store)?.info == info { Ok(()) } else { Err("source and latest differ".into()) }
+        if ship(store)?.info == info { Ok(()) } else { Err("`source` and `latest` disagree".into()) }
     }
 
     /// The newest snapshot, read in chunks through [`SnapshotStore::source`].
@@ -201,19 +201,19 @@ impl<H: SnapshotHarness> Session<H> {
         Ok(shipment)
     }
 
-    /// Closes the store and opens it again. The store violates `sentence` if it then serves another snapshot.
+    /// Reopens the store, and reports a violation of `sentence` if it then serves a different snapshot.
     pub(super) fn reopen(&mut self, sentence: SnapshotSentence) -> Checked {
         self.reopen_damaged(None)?;
         self.expect_serves(sentence)
     }
 
-    /// Closes the store, damages the snapshot at `index` if one is given, and opens the store again.
+    /// Closes the store, corrupts the snapshot at `index` if given, and reopens the store.
     pub(super) fn reopen_damaged(&mut self, index: Option<u64>) -> Checked {
         let store = self.store.take().expect("the store is open between session calls");
         self.harness.close(store);
         if let Some(index) = index {
             let copies = self.harness.damage(&state(index)[1000..1016]).unwrap_or(0);
-            let found = "the medium lacks a published snapshot";
+            let found = "a published snapshot is missing from storage";
             self.check.require(copies > 0, SnapshotSentence::Retention, found)?;
         }
         self.open_again()

@@ -11,7 +11,7 @@ use crate::types::{EntryId, LogIndex, Term};
 
 const CHUNK: u32 = 700;
 
-/// The offer of a snapshot that ends at entry `index` and has `length` bytes.
+/// Builds an offer for a `length`-byte snapshot that ends at entry `index`.
 pub(super) fn offer(index: u64, length: u64) -> SnapshotOffer {
     let meta = SnapshotMeta { last: EntryId::new(Term(3), LogIndex(index)), ..SnapshotMeta::NONE };
     let digest = [index as u8; 32];
@@ -22,7 +22,7 @@ pub(super) fn content(info: &SnapshotInfo) -> Vec<u8> {
     (0..info.length).map(|at| (at * 131 + info.meta.last.index.0) as u8).collect()
 }
 
-/// Reads a snapshot file. Reading the chunk `broken` fails.
+/// A snapshot source that fails on chunk number `broken`, if set.
 pub(super) struct Source {
     pub(super) info: SnapshotInfo,
     pub(super) broken: Option<u64>,
@@ -43,7 +43,7 @@ pub(super) struct Received {
     pub(super) finished: bool,
 }
 
-/// A sink for a snapshot file. `fails` selects the call that returns an error, if there is one.
+/// A snapshot sink. `fails` selects which call, if any, returns an error.
 pub(super) struct Sink {
     info: SnapshotInfo,
     have: ChunkSet,
@@ -58,7 +58,7 @@ pub(super) enum Failing {
     Finish,
 }
 
-/// A handle through which the suite observes a sink after passing the sink to the transport.
+/// A handle for inspecting a sink after it has been moved into the transport.
 pub(super) type Look = Arc<Mutex<Received>>;
 
 impl Sink {

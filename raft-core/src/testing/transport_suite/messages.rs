@@ -1,4 +1,4 @@
-//! Tests the delivery of messages, and the reports of lost messages.
+//! Tests message delivery and loss reporting.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Check
     lost(Session::cluster("a connection that breaks", fresh(), 2))
 }
 
-/// One message of each kind. `number` makes the messages of each link different.
+/// One message of each kind, tagged with `number` to tell the links apart.
 fn every_kind(number: u64) -> Vec<Message> {
     let (term, last_entry) = (Term(number), EntryId::new(Term(1), LogIndex(number)));
     let answer = |outcome, hole| {
@@ -80,7 +80,7 @@ fn arrive<H: TransportHarness>(mut session: Session<H>) -> Checked {
         }
         for (from, to) in links.into_iter().filter(|(_, to)| *to == receiver) {
             let missing = sent(from, to).into_iter().find(|message| !got.contains(&(from, message.clone())));
-            let found = format!("node {to} never got from node {from}: {missing:?}");
+            let found = format!("node {to} never received this message from node {from}: {missing:?}");
             session.check.require(missing.is_none(), Sentence::Arrives, found)?;
         }
     }
@@ -149,19 +149,19 @@ fn unknown<H: TransportHarness>(mut session: Session<H>) -> Checked {
     session.talks(1, 3, 2)
 }
 
-/// Sends entries while the network does not run. The transport must refuse entries when its queue is full,
-/// but must still accept a heartbeat.
+/// Sends entries while the network is stalled. Once its queue is full, the transport must reject entries but still accept
+/// a heartbeat.
 fn flood<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let (most, bytes) = FLOOD;
     let Some(refused) = (0..most).find_map(|number| session.send(1, 2, append(number, bytes)).err()) else {
-        let found = format!("{most} messages of {bytes} bytes and more are queued at a time");
+        let found = format!("{most} messages of {bytes} bytes or more were queued without hitting a limit");
         return Err(session.check.failure(Sentence::Bounded, found));
     };
     let found = format!("a full queue was reported as {refused:?}");
     let is_unavailable = matches!(refused, SendError::Unavailable { to } if to == id(2));
     session.check.require(is_unavailable, Sentence::Told, found)?;
     let sent = session.send(1, 2, heartbeat(1));
-    let found = format!("a heartbeat after the entries gets {sent:?}");
+    let found = format!("sending a heartbeat with the entry queue full returned {sent:?}");
     session.check.require(sent.is_ok(), Sentence::Lanes, found)?;
     let got = messages(&session.told(2));
     let heartbeat_at = got.iter().position(|(_, message)| *message == heartbeat(1));
@@ -188,7 +188,7 @@ fn lost<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let got = messages(&session.harness.events(2));
     let found = format!("the link is cut, but node 2 got {got:?}");
     session.check.require(got.is_empty(), Sentence::Told, found)?;
-    let found = "twenty messages to an unreachable peer are lost without a report";
+    let found = "twenty messages to an unreachable peer were dropped silently";
     session.check.require(!told.is_empty() || unreachable, Sentence::Told, found)?;
     session.harness.set_link(1, 2, true);
     session.quiet();

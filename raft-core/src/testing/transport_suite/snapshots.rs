@@ -1,5 +1,5 @@
-//! Tests snapshot transfers: complete, resumed, refused and broken. The transport must report the result
-//! exactly once to the sender, and to a receiver that has accepted the offer.
+//! Tests complete, resumed, refused and interrupted snapshot transfers. The transport must report the result exactly once
+//! to the sender and, if the offer was accepted, to the receiver.
 
 use super::TransportSentence as Sentence;
 use super::files::{Failing, Look, Sink, Source, offer};
@@ -12,7 +12,7 @@ pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Check
     for length in [0, 1, 700, 9_000] {
         whole(Session::cluster("a snapshot that is accepted", fresh(), 2), length)?;
     }
-    resumed(Session::cluster("a snapshot that is partly there", fresh(), 2))?;
+    resumed(Session::cluster("a partly received snapshot", fresh(), 2))?;
     refused(Session::cluster("a snapshot that is refused", fresh(), 2))?;
     let broken = [Failing::Have, Failing::Write(0), Failing::Write(5), Failing::Finish];
     for fails in broken {
@@ -47,9 +47,8 @@ impl<H: TransportHarness> Session<H> {
         }
     }
 
-    /// Checks that both nodes learn the result exactly once. `look` is `None` if the receiver has not
-    /// accepted the offer; then only the sender must learn the result, which must be a failure. Returns
-    /// whether the transfer was complete.
+    /// Checks that each node is notified of the result exactly once, and returns whether the transfer completed. Pass
+    /// `None` for `look` if the offer was not accepted: the transfer must then fail, and only the sender is notified.
     fn ends(&mut self, offer: &SnapshotOffer, look: Option<&Look>) -> Checked<bool> {
         let (sent, received) = (ends(&self.told(1), 2, offer), ends(&self.told(2), 1, offer));
         let found = format!("the sender got the transfer results {sent:?}, and the receiver {received:?}");
@@ -57,7 +56,9 @@ impl<H: TransportHarness> Session<H> {
         self.check.require(is_once, Sentence::EndsOnce, found)?;
         let finished = look.is_some_and(|look| lock(look).finished);
         let claims_complete = received.contains(&true) || sent[0];
-        let found = format!("complete is {sent:?} and {received:?}, but the sink has not finished");
+        let found = format!(
+            "`complete` is {sent:?} (sender) and {received:?} (receiver), but the sink has not finished"
+        );
         self.check.require(finished || !claims_complete, Sentence::TruthfulEnd, found)?;
         let more = ends(&self.told(1), 2, offer).len() + ends(&self.told(2), 1, offer).len();
         self.check.require(
@@ -69,7 +70,7 @@ impl<H: TransportHarness> Session<H> {
     }
 }
 
-/// The `complete` flag of each event in `told` that ends the transfer of snapshot `of` to or from `peer`.
+/// Collects the `complete` flags from the end-of-transfer events for the given snapshot and peer.
 fn ends(told: &[TransportEvent], peer: u64, of: &SnapshotOffer) -> Vec<bool> {
     let end = |event: &TransportEvent| match event {
         TransportEvent::SnapshotSent { to, info, complete } if *to == id(peer) && *info == of.info => {

@@ -1,4 +1,4 @@
-//! Models the bandwidth of a link, and the queue in front of it.
+//! Models a link's bandwidth and send queue.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ const HEADER_BYTES: usize = 40;
 /// The capacity of a link in one direction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bandwidth {
-    /// The time that one byte occupies the link.
+    /// The transmission time per byte.
     pub(super) byte_time: Duration,
-    /// The link drops a message that would wait longer than this, and tells the sender.
+    /// The maximum queueing delay. Beyond it, messages are dropped and the sender is notified.
     pub(super) queue_limit: Duration,
 }
 
@@ -24,15 +24,15 @@ impl Bandwidth {
     }
 }
 
-/// The bytes of the entries that one leader has sent on a link.
+/// Byte counts for the entries that a leader has sent on a link.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Traffic {
     pub(super) sent: usize,
-    /// The part of `sent` that was the first copy of an entry.
+    /// `sent`, excluding retransmissions.
     pub(super) needed: usize,
 }
 
-/// The messages that wait for a link, in order.
+/// A link's FIFO send queue.
 #[derive(Default)]
 pub(super) struct SendQueue {
     busy_until: Time,
@@ -41,7 +41,7 @@ pub(super) struct SendQueue {
 }
 
 impl SendQueue {
-    /// Returns when the last byte of `request` leaves, or `None` if the queue is full.
+    /// Enqueues `request`. Returns the time at which its last byte is sent, or `None` if the queue is full.
     pub(super) fn push(&mut self, bandwidth: Bandwidth, now: Time, request: &AppendEntries) -> Option<Time> {
         if self.busy_until.saturating_since(now) > bandwidth.queue_limit {
             return None;

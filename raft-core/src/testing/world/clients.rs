@@ -13,12 +13,12 @@ const STREAM: u64 = 2 << 32;
 
 pub(super) struct Client {
     dice: Dice,
-    /// The number of the client, starting at 1.
+    /// The client id, starting at 1.
     number: u16,
     seq: u32,
     /// The node that receives the next request.
     target: usize,
-    /// The request that has no final answer yet.
+    /// The outstanding request, kept across retries.
     pub(super) request: Option<Action>,
     /// The id of the request attempt that is in flight.
     ticket: Option<Ticket>,
@@ -30,7 +30,7 @@ impl Client {
         Self { dice, number, seq: 0, target: 0, request: None, ticket: None }
     }
 
-    /// Returns the request that has no final answer yet. If there is none, creates a new request.
+    /// Returns the outstanding request, or creates a new one.
     fn request(&mut self, plan: &ClientsPlan) -> Action {
         if let Some(request) = &self.request {
             return request.clone();
@@ -52,7 +52,7 @@ impl Client {
 }
 
 impl World {
-    /// Schedules the next request of a client that is done with its last one.
+    /// Clears the client's outstanding request, and schedules the next one after a random think time.
     pub(super) fn think(&mut self, client: usize) {
         self.clients[client].request = None;
         let wait = self.plan.clients.think.draw(&mut self.clients[client].dice);
@@ -65,7 +65,7 @@ impl World {
         self.schedule_in(wait, Event::Client { client });
     }
 
-    /// Sends the next request of a client, or its last request again.
+    /// Sends a client's next request, or retries the outstanding one.
     pub(super) fn request(&mut self, place: usize) -> Result<(), Violation> {
         let client = &mut self.clients[place];
         if self.is_closing && client.request.is_none() {
@@ -73,7 +73,7 @@ impl World {
         }
         let (node, action) = (client.target, client.request(&self.plan.clients));
         if client.request.is_none() {
-            // A client does not wait for the answer to a command without a session.
+            // Commands without a session are fire-and-forget.
             self.think(place);
         } else if self.cluster.node(node).is_up() {
             let ticket = *client.ticket.insert(Ticket(self.cluster.last_ticket + 1));
@@ -85,7 +85,7 @@ impl World {
         self.act(node, action)
     }
 
-    /// Ends the attempt with this ticket. Returns its client, or `None` if no client waits for the ticket.
+    /// Ends the request attempt identified by `ticket`. Returns the client that was waiting for it, if any.
     fn end_attempt(&mut self, ticket: Ticket) -> Option<usize> {
         self.clients.iter_mut().position(|client| client.ticket.take_if(|own| *own == ticket).is_some())
     }

@@ -8,27 +8,27 @@ use super::bandwidth::{Bandwidth, Traffic};
 use crate::testing::cluster::{Action, Command, Rule, Violation};
 use crate::types::LogIndex;
 
-/// The bytes that a link carries in one election timeout.
+/// Link capacity, in bytes per election timeout.
 const CAPACITY: u16 = 2_000;
 
 /// The number of large entries in the burst.
 const BURST: usize = 4;
 
-/// The election timeouts that recovery may take in addition to the time for the backlog.
+/// Extra recovery time, in election timeouts, on top of the time allowed for draining the backlog.
 const SLACK: u32 = 5;
 
-/// What else happens to the links during the burst.
+/// An additional link fault injected during the burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Disturbance {
     None,
     /// The transport reports a possible loss, but everything arrives.
     FalseReport,
-    /// The first large entry is lost without a report. The peers refuse all entries behind it.
+    /// The first large entry is dropped silently, so the peers reject all entries that follow it.
     Loss,
 }
 
 impl Disturbance {
-    /// How often a correct leader may send each entry.
+    /// How many times a correct leader may send each entry.
     const fn copies(self) -> usize {
         match self {
             Self::None | Self::FalseReport => 1,
@@ -39,7 +39,7 @@ impl Disturbance {
 
 impl World {
     pub(super) fn check_congestion(&mut self) -> Result<(), Violation> {
-        // An application chooses the sizes of its commands, and adds a load of its own.
+        // Skip this check when running an application, which picks its own command sizes and adds its own load.
         if self.plan.setup.application.is_some() {
             return Ok(());
         }
@@ -66,7 +66,7 @@ impl World {
             Rule::BacklogDrains.require(self.now < deadline, || {
                 let waited = self.now.saturating_since(start);
                 format!(
-                    "writes still wait {waited:?} after a backlog of {backlog:?}; {}",
+                    "writes are still delayed {waited:?} after a backlog of {backlog:?}; {}",
                     self.describe_nodes()
                 )
             })?;
@@ -74,7 +74,7 @@ impl World {
         peers.into_iter().try_for_each(|peer| {
             let Traffic { sent, needed } = self.network.traffic(leader, peer);
             let what =
-                || format!("node {} needs {needed} bytes, and gets {sent} ({disturbance:?})", peer + 1);
+                || format!("node {} needed {needed} bytes, but was sent {sent} ({disturbance:?})", peer + 1);
             Rule::BoundedTraffic.require(sent <= needed * disturbance.copies(), what)
         })
     }
@@ -90,7 +90,7 @@ impl World {
         Ok(())
     }
 
-    /// Proposes one write of the steady load. Returns whether all peers have applied it an election timeout later.
+    /// Proposes one steady-load write. Returns whether all peers apply it within an election timeout.
     fn write_is_prompt(&mut self, leader: usize, peers: &[usize]) -> Result<bool, Violation> {
         let before = self.last_index_of(leader);
         self.act(leader, Action::Propose(Command { padding: CAPACITY / 4, ..Command::default() }))?;

@@ -14,8 +14,8 @@ use crate::options::Lease;
 use crate::testing::dice::Dice;
 
 impl Plan {
-    /// Adapts the plan to a combination of faults, which `focus` selects. The caller draws `focus` from
-    /// `0..16`. The values from 12 on leave the plan unchanged.
+    /// Biases the plan towards the fault combination selected by `focus`, which the caller draws from `0..16`. Values of
+    /// 12 and above leave the plan unchanged.
     pub(super) fn concentrate(&mut self, focus: u64, dice: &mut Dice) {
         let timeout = self.election_timeout();
         match focus {
@@ -32,7 +32,7 @@ impl Plan {
         }
     }
 
-    /// Tests lease reads on leaders that are partitioned, while voters restart and clocks differ.
+    /// Tests lease reads on partitioned leaders while voters restart and clocks drift.
     ///
     /// Messages and disks are fast, so that an election can finish within the duration of a lease. Writes are
     /// rare, because replicating a write can reveal the new term to the old leader. Writes also reduce the
@@ -103,7 +103,7 @@ impl Plan {
         self.set_fault(Fault::Reboot, timeout * 4);
     }
 
-    /// Damages disks while nodes restart and leaders change.
+    /// Corrupts disks while nodes restart and leaders change.
     fn concentrate_on_damage(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[3, 3, 5]);
         self.network.delay.max = timeout / 50;
@@ -112,7 +112,7 @@ impl Plan {
         self.set_fault(Fault::Partition, timeout * 3);
     }
 
-    /// Makes some syncs so slow that the cluster can elect a new leader before they complete.
+    /// Makes some fsyncs so slow that the cluster can elect a new leader before they complete.
     fn concentrate_on_slow_disks(&mut self, dice: &mut Dice, timeout: Duration) {
         self.network.delay.max = timeout / 50;
         self.disk.sync.max = timeout / 20;
@@ -122,8 +122,8 @@ impl Plan {
         self.set_fault(Fault::Reboot, timeout * 4);
     }
 
-    /// Makes some disks slow during all faults, so that their nodes give up the leadership. Other faults are
-    /// rare, because a leader must first measure its disk for some seconds.
+    /// Slows some disks for the whole fault injection phase, so that their nodes give up leadership. Other faults are
+    /// made rare, because a leader needs several seconds to measure its disk latency.
     fn concentrate_on_unequal_disks(&mut self, dice: &mut Dice, timeout: Duration) {
         self.setup.voters = dice.pick(&[3, 5]);
         self.network.delay.max = timeout / 200;
@@ -147,8 +147,8 @@ impl Plan {
         self.set_fault(Fault::Reboot, timeout * 4);
     }
 
-    /// Breaks a voter for good just when a follower starts to wait for a new snapshot. The quorum can then need
-    /// that follower.
+    /// Injects a lasting fault into a voter just as a follower starts waiting for a new snapshot, so that the quorum may
+    /// depend on that follower.
     fn concentrate_on_renewals(&mut self, dice: &mut Dice, timeout: Duration) {
         self.concentrate_on_snapshots(dice, timeout);
         self.setup.voters = 3;
@@ -156,7 +156,7 @@ impl Plan {
         self.final_mark = Some(Mark::SnapshotRequested);
     }
 
-    /// Makes entries queue on the links, so that other faults meet messages that are overdue but not lost.
+    /// Limits link bandwidth so that entries queue up, and other faults occur while messages are overdue but not lost.
     fn concentrate_on_narrow_links(&mut self, dice: &mut Dice, timeout: Duration) {
         let byte_time = timeout / dice.pick(&[1_000, 4_000]);
         self.network.bandwidth = Some(Bandwidth { byte_time, queue_limit: timeout * dice.pick(&[1, 4]) });

@@ -1,5 +1,5 @@
-//! Checks the leadership at the end of a run, without faults. The leader must keep its term during harmless
-//! events, and an operator must be able to transfer leadership.
+//! Leadership checks for the final, fault-free phase of a run. The leader must keep its term during harmless events, and
+//! an operator must be able to transfer leadership.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::testing::cluster::{Action, Command, Rule, Violation, node_id};
 use crate::time::Time;
 use crate::types::Term;
 
-/// The number of election timeouts for which a check watches for an unwanted election.
+/// How long to watch for an unwanted election, in election timeouts.
 const WATCHED: u32 = 4;
 
-/// The successor in a transfer of leadership campaigns within this many election timeouts.
+/// The deadline for a leadership transfer's target to start campaigning, in election timeouts.
 const TRANSFERRED: u32 = 3;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -24,12 +24,12 @@ pub(super) struct Leadership {
 }
 
 impl World {
-    /// Causes several harmless events. The leader must keep its term. Before each event, waits until all
-    /// undamaged members follow the same leader.
+    /// Checks that the leader keeps its term through several harmless events. Before each event, waits until all members
+    /// with intact disks follow the same leader.
     pub(super) fn check_stable_leadership(&mut self) -> Result<(), Violation> {
-        // A late message from the fault injection phase can delay heartbeats, or grant a pre-vote. The checks
-        // therefore start only after all late messages have arrived. They also wait for one election timeout,
-        // because a leader that the faults have cut off from its quorum can still be about to step down.
+        // Wait for all late messages from the fault injection phase, since they can delay heartbeats or grant a pre-vote.
+        // Wait at least one election timeout, because a leader that was cut off from its quorum may still be about to
+        // step down.
         self.run_until(self.network.last_arrival.max(self.now + self.plan.election_timeout()), |_| false)?;
         self.isolate_follower()?;
         self.pause_all()?;
@@ -53,14 +53,14 @@ impl World {
             self.network.set_cut(isolated, peer, is_mute);
         }
         let duration = self.dice.between(timeout * 2, timeout * WATCHED);
-        let cause = format!("node {} did not hear it for a while", isolated + 1);
+        let cause = format!("node {} was temporarily cut off from it", isolated + 1);
         self.must_keep(before, duration, &cause)?;
         self.network.heal();
         self.must_keep(before, timeout * WATCHED, &cause)
     }
 
-    /// All processes pause, as on a suspended machine. When they continue, no node has heard from the leader
-    /// for a long time. The leader must still keep its term, because it is healthy.
+    /// Pauses all processes, as on a suspended machine. The healthy leader must keep its term when they resume, even
+    /// though no node has heard from it for a long time.
     fn pause_all(&mut self) -> Result<(), Violation> {
         let Some(before) = self.await_leader()? else { return Ok(()) };
         let nodes = 0..self.cluster.node_count();
@@ -93,11 +93,11 @@ impl World {
             return Ok(());
         }
         self.act(to, Action::Pause)?;
-        self.must_keep(before, timeout * 3, "its successor is paused")?;
+        self.must_keep(before, timeout * 3, "the transfer target was paused")?;
         self.act(leader, Action::Propose(Command::default()))?;
         self.run_until(self.now + timeout, |_| false)?;
         self.act(to, Action::Resume)?;
-        self.must_keep(before, timeout * WATCHED, "its successor received an old request to campaign")
+        self.must_keep(before, timeout * WATCHED, "the transfer target received a stale TimeoutNow")
     }
 
     /// All disks hang while a write is pending. No election can succeed, because no vote can become durable.
@@ -115,7 +115,7 @@ impl World {
 
     fn lead_without_disks(&mut self, before: Leadership) -> Result<(), Violation> {
         let timeout = self.plan.election_timeout();
-        // Wait for the syncs that were in flight before the disks hung.
+        // Wait for the fsyncs that were in flight before the disks hung.
         self.run_until(self.now + timeout, |world| {
             !world.sites.iter().any(|site| site.busy[Job::Sync as usize])
         })?;
@@ -136,7 +136,7 @@ impl World {
             return Ok(());
         }
         let (leader, term, nodes) = (before.leader + 1, before.term, self.describe_nodes());
-        let what = format!("node {leader} led term {term} and no longer does, only because {cause}; {nodes}");
+        let what = format!("node {leader} lost leadership of term {term} merely because {cause}; {nodes}");
         Err(Violation::new(Rule::StableLeadership, what))
     }
 
@@ -174,8 +174,8 @@ impl World {
         Err(self.not_recovered(start, &format!("node {} does not take over leadership", to + 1)))
     }
 
-    /// Waits until all undamaged members follow one leader. Returns `None` if the leader's log is damaged.
-    /// Such a leader may step down, so the checks cannot expect that it keeps its term.
+    /// Waits until all members with intact disks follow one leader. Returns `None` if the leader's log is corrupt,
+    /// because it may then legitimately step down.
     pub(super) fn await_leader(&mut self) -> Result<Option<Leadership>, Violation> {
         let (start, bound) = (self.now, self.bound());
         if !self.run_until(start + bound, |world| world.leadership().is_some())? {
@@ -184,7 +184,7 @@ impl World {
         Ok(self.leadership().filter(|now| self.is_sound(now.leader)))
     }
 
-    /// The leader, if all undamaged members follow it and it is not transferring its leadership.
+    /// The leader, if all members with intact disks follow it and no leadership transfer is in progress.
     fn leadership(&self) -> Option<Leadership> {
         let leader = self.leader_from(0)?;
         let raft = self.cluster.node(leader).raft().filter(|raft| raft.transferring_to().is_none())?;
@@ -195,7 +195,7 @@ impl World {
         members.all(follows).then_some(Leadership { leader, term })
     }
 
-    /// Lists each undamaged follower whose loss would still leave a quorum of undamaged nodes.
+    /// The followers with intact disks that could each be lost while still leaving a quorum of intact nodes.
     fn dispensable_members(&self, leader: usize) -> Vec<usize> {
         let mut members = self.cluster.members();
         members.retain(|&node| {
@@ -205,11 +205,10 @@ impl World {
         members
     }
 
-    /// Creates the `Violation` for a cluster that has not recovered, although there were no faults since
-    /// `start`.
+    /// Creates the `Violation` for a cluster that failed to recover despite being fault-free since `start`.
     pub(super) fn not_recovered(&self, start: Time, what: &str) -> Violation {
         let healthy_for = self.now.saturating_since(start);
-        let what = format!("after {healthy_for:?} without faults {what}; {}", self.describe_nodes());
+        let what = format!("after {healthy_for:?} without faults, {what}; {}", self.describe_nodes());
         Violation::new(Rule::Recovery, what)
     }
 }

@@ -1,4 +1,4 @@
-//! Injects the faults of a run.
+//! Fault injection for simulated runs.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ macro_rules! faults {
         }
 
         impl Fault {
-            /// All kinds of faults, each with its base interval in election timeouts. Each run multiplies
-            /// it by a random factor. The result is the typical time between two faults of the same kind.
+            /// Every fault kind and its base interval, in election timeouts. Each run scales the interval by a random
+            /// factor to get the typical time between faults of that kind.
             pub(super) const ALL: &[(Self, u32)] = &[$((Self::$name, $timeouts),)*];
         }
     };
@@ -27,13 +27,13 @@ macro_rules! faults {
 
 faults! {
     6 Partition: "Links are cut, in one of many shapes.",
-    6 Depose: "The leader is cut off, perhaps from all nodes but one, until another one can lead.",
+    6 Depose: "The leader is cut off, from all peers or all but one, long enough for a new election.",
     6 Clog: "All messages on some links arrive late.",
-    6 Crash: "The power of a node fails.",
-    6 Reboot: "The power of a node fails, and the node restarts at once.",
-    20 CrashAll: "The power of all nodes fails.",
-    6 CrashAtEffect: "The power of a node fails between two effects.",
-    8 Pause: "A process pauses for long.",
+    6 Crash: "A node loses power.",
+    6 Reboot: "A node loses power and restarts immediately.",
+    20 CrashAll: "All nodes lose power.",
+    6 CrashAtEffect: "A node loses power between two effects.",
+    8 Pause: "A process pauses for a long time.",
     1 Stutter: "All processes pause for a moment, so that inputs accumulate.",
     8 ClockRate: "A clock runs fast or slow.",
     8 ClockJump: "A clock jumps forward.",
@@ -43,7 +43,7 @@ faults! {
     8 DiskFull: "A disk is full for a while.",
     6 Damage: "An entry or a snapshot on disk is damaged, or the end of a log is lost.",
     12 Wipe: "A node and its disks are lost, and a new node starts.",
-    3 Members: "An operator changes the members.",
+    3 Members: "An operator changes the membership.",
     6 Transfer: "An operator transfers leadership.",
     12 FalseAlarm: "A firewall refuses the leader's connections, so other nodes assume that its process has ended.",
     20 Calm: "No fault strikes for a while.",
@@ -58,7 +58,7 @@ pub(super) struct FaultPlan {
 }
 
 impl World {
-    /// Injects a fault of the plan, and schedules the next one of the same kind.
+    /// Injects a planned fault, and schedules the next one of the same kind.
     pub(super) fn strike(&mut self, number: usize) -> Result<(), Violation> {
         let Some(&FaultPlan { fault, every }) = self.plan.faults.get(number) else { return Ok(()) };
         let wait = every.draw(&mut self.dice);
@@ -132,7 +132,7 @@ impl World {
         })
     }
 
-    /// Chooses the node for a fault. In half of the cases, the node is a leader, if there is one.
+    /// Picks the node to inject a fault into, preferring a leader half of the time.
     fn pick_victim(&mut self) -> usize {
         let count = self.cluster.node_count();
         let place = self.dice.place(count);
@@ -225,9 +225,8 @@ impl World {
         self.act(node, Action::DiskFull(true))
     }
 
-    /// Damages a disk, if a quorum of undamaged disks remains. Usually an entry becomes damaged. Sometimes
-    /// snapshots become damaged, or the end of the log is lost. In rare cases, the log does not even record
-    /// which entries it has lost.
+    /// Corrupts a disk, provided that a quorum of intact disks remains. Usually corrupts one entry, but sometimes
+    /// corrupts snapshots or drops the log's tail. In rare cases, the log does not even record which entries it lost.
     fn damage(&mut self, node: usize) -> Result<(), Violation> {
         if !self.can_lose(node) || self.cluster.checker.was_only_voter(node) {
             return Ok(());
@@ -253,14 +252,14 @@ impl World {
         self.act(node, Action::Wipe)
     }
 
-    /// Whether the node still has its disks and its snapshot, and no entry in its log is damaged.
+    /// Whether the node still has its disks and its snapshot, and its log is free of corruption.
     pub(super) fn is_sound(&self, node: usize) -> bool {
         let view = self.cluster.node(node);
         !view.is_gone && !view.has_lost_snapshot() && view.first_damaged(LogIndex::ZERO).is_none()
     }
 
-    /// Whether the node can be part of a quorum that serves requests. A node with damage only in applied
-    /// entries can serve requests, because a snapshot replaces these entries.
+    /// Whether the node can be part of a quorum that serves requests. Corruption in already applied entries is
+    /// acceptable, because a snapshot replaces them.
     pub(super) fn can_serve(&self, node: usize) -> bool {
         let view = self.cluster.node(node);
         let heals = || view.applied().is_some_and(|applied| view.first_damaged(applied).is_none());

@@ -46,7 +46,8 @@ impl Network {
         &mut self.links[from * MAX_NODES + to]
     }
 
-    /// Sends a message. Only AppendEntries wait for a narrow link, because a transport has another lane for the rest.
+    /// Sends a message. The bandwidth limit applies only to AppendEntries, because transports queue other messages
+    /// separately.
     pub(super) fn send(&mut self, plan: &NetworkPlan, now: Time, sent: Sent, queue: &mut Queue) {
         let (Some(bandwidth), Message::AppendEntries(request)) = (plan.bandwidth, &sent.message) else {
             return self.propagate(plan, now, sent, queue);
@@ -57,7 +58,7 @@ impl Network {
         }
     }
 
-    /// Lets the messages that wait for narrow links leave now, and restarts the counts of traffic.
+    /// Immediately transmits all messages queued on bandwidth-limited links, and resets the traffic counters.
     pub(super) fn flush(&mut self, plan: &NetworkPlan, now: Time, queue: &mut Queue) {
         for event in queue.extract(|event| matches!(event, Event::Transmitted(_))) {
             if let Event::Transmitted(sent) = event {
@@ -71,7 +72,7 @@ impl Network {
         self.links[from * MAX_NODES + to].send_queue.traffic
     }
 
-    /// Drops a message that leaves its sender at `now`, or schedules its arrival, possibly twice.
+    /// Handles a message transmitted at `now`: either drops it or schedules its arrival, possibly with a duplicate.
     pub(super) fn propagate(&mut self, plan: &NetworkPlan, now: Time, sent: Sent, queue: &mut Queue) {
         let Sent { from, to, .. } = sent;
         let link = self.link(from, to);

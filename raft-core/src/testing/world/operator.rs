@@ -1,4 +1,4 @@
-//! Simulates an operator who replaces lost nodes, changes the members and transfers leadership.
+//! Simulates an operator who replaces lost nodes, changes the membership and transfers leadership.
 
 use super::World;
 use super::network::MAX_NODES;
@@ -28,8 +28,8 @@ impl World {
         self.act(node, Action::TransferLeadership(to))
     }
 
-    /// Requests a change of the members from a leader. If there is no leader, the operator retries soon. The
-    /// next leader may then get the request before it has committed an entry.
+    /// Requests a membership change from a leader. If there is none, retries shortly, so the next leader may receive the
+    /// request before it has committed an entry.
     pub(super) fn change_members(&mut self) -> Result<(), Violation> {
         let place = self.dice.place(self.cluster.node_count());
         if let Some(leader) = self.leader_from(place) {
@@ -46,7 +46,7 @@ impl World {
     /// Requests up to three membership changes at once. Does nothing unless the undamaged nodes form a quorum
     /// both during and after the change.
     fn change_members_at(&mut self, node: usize) -> Result<(), Violation> {
-        // Skip a paused leader: by the time it resumes, new disk damage could invalidate the quorum check.
+        // Skip a paused leader: by the time it resumes, new disk corruption could invalidate the quorum check.
         let leader = self.cluster.node(node);
         let raft = leader.raft().filter(|_| leader.is_awake());
         let Some(members) = raft.and_then(|raft| raft.configuration()).cloned() else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Executes the three phases of a run: faults, a repaired quorum, and all nodes repaired.
+//! The three phases of a run: inject faults, repair a quorum, then repair all nodes.
 
 use std::time::Duration;
 
@@ -9,8 +9,7 @@ use crate::testing::cluster::{Action, Loss, Rule, Violation};
 use crate::testing::sim_log::LogImage;
 use crate::time::Time;
 
-/// The time limit, in election timeouts, for a repaired quorum to serve requests and for all nodes to reach
-/// the same state.
+/// The deadline, in election timeouts, for a repaired quorum to serve requests and for all nodes to converge.
 const BOUND: u32 = 20;
 
 /// The maximum length of the fault injection phase, in election timeouts.
@@ -23,7 +22,7 @@ impl World {
         let mut recovered_in = None;
         if self.is_core(&core) {
             recovered_in = Some(self.await_service(&core)?);
-            // Sometimes delays the repair of the other nodes, so that they fall far behind.
+            // Sometimes delay repairing the other nodes, so that they fall far behind.
             let longer = self.plan.election_timeout() * self.dice.pick(&[0, 0, 0, 2, 10]);
             self.run_until(self.now + longer, |_| false)?;
             self.heal_all()?;
@@ -46,7 +45,7 @@ impl World {
         }
         let Some(mark) = self.plan.final_mark else { return Ok(()) };
         let before = marks::count(mark);
-        // Some runs never reach the mark.
+        // Bound the wait, because some runs never reach `final_mark`.
         while marks::count(mark) == before
             && self.cluster.tally().events < 2 * self.plan.events
             && self.now < end
@@ -82,7 +81,7 @@ impl World {
     pub(super) fn run_for(&mut self, time: Duration) -> Result<(), Violation> {
         let (end, mut events) = (self.now + time, 0..1_000_000);
         while self.run_next(end)? {
-            let what = || format!("the simulated time stands still; {}", self.describe_nodes());
+            let what = || format!("simulated time is not advancing; {}", self.describe_nodes());
             Rule::Recovery.require(events.next().is_some(), what)?;
         }
         self.now = end;
@@ -91,7 +90,7 @@ impl World {
 
     /// Repairs a random quorum, and returns its nodes. Each remaining node gets a lasting fault.
     fn heal_quorum(&mut self) -> Result<Vec<usize>, Violation> {
-        // Planned crashes happen now, so that none interrupts the phases without faults.
+        // Trigger pending crashes now, so that they cannot interrupt the fault-free phases.
         for node in 0..self.cluster.node_count() {
             if self.cluster.node(node).will_crash() {
                 self.crash(node)?;
@@ -144,10 +143,10 @@ impl World {
 
     /// Whether `nodes` form a core: a group that can serve requests without the other nodes.
     ///
-    /// In rare cases, even all undamaged nodes together cannot serve requests. For example, a voter loses an
-    /// entry to disk damage, and only a learner has another copy. An uncommitted change promotes the learner,
-    /// so candidates need the learner's vote. The learner refuses to vote for them, because their logs are
-    /// shorter than its own. No node can win an election, and an operator must recover the cluster.
+    /// In rare cases, even all intact nodes together cannot serve requests. Suppose a voter loses an entry to disk
+    /// corruption, and only a learner has another copy. An uncommitted change promotes the learner, so candidates need
+    /// its vote, but it refuses because their logs are shorter than its own. No node can win an election, and an operator
+    /// must recover the cluster.
     fn is_core(&self, nodes: &[usize]) -> bool {
         let is_in = |node| nodes.contains(&node);
         let promotable = self.cluster.promotable();
@@ -159,8 +158,8 @@ impl World {
     fn heal_node(&mut self, node: usize) -> Result<(), Violation> {
         let site = &mut self.sites[node];
         (site.stalled_until, site.is_stuck, site.is_abandoned) = (self.now, false, false);
-        // Some disk jobs are still scheduled with the long delay of a slow disk. Mark all jobs as not
-        // started, so that the next action schedules them again with the delay of a healthy disk.
+        // Some jobs are still scheduled with slow-disk latency. Mark all jobs as not started, so that the next action
+        // reschedules them with normal latency.
         site.busy.fill(false);
         if self.cluster.node(node).is_gone {
             return Ok(());
@@ -184,7 +183,7 @@ impl World {
             3 => (true, false),
             4 => (false, true),
             5 => {
-                // The disk hangs: no sync starts, and the log reports no error.
+                // The disk hangs: no fsync starts, and the log reports no error.
                 self.sites[node].is_stuck = true;
                 return Ok(());
             }
@@ -197,26 +196,28 @@ impl World {
         Ok(())
     }
 
-    /// Waits until the repaired quorum has committed a new entry and has served a read. Fails if this takes
-    /// longer than the time limit. Returns the time that this took, in thousandths of an election timeout.
+    /// Waits for the repaired quorum to commit a new entry and serve a read, failing on timeout. Returns the elapsed
+    /// time, in thousandths of an election timeout.
     fn await_service(&mut self, core: &[usize]) -> Result<u64, Violation> {
         let (start, before) = (self.now, self.cluster.tally());
         let has_reads = self.plan.clients.read_permille > 0;
         let serves = self.run_until(start + self.bound(), |world| {
-            // An answer for an entry that was committed before the repair shows nothing about the quorum.
+            // Require a new entry: acknowledging one committed before the repair does not prove that the quorum works.
             let has_written = world.cluster.checker.acknowledged_through.0 > before.committed;
             has_written && (!has_reads || world.cluster.tally().reads > before.reads)
         })?;
         if !serves {
             let nodes: Vec<usize> = core.iter().map(|node| node + 1).collect();
-            return Err(self.not_recovered(start, &format!("the quorum of nodes {nodes:?} does not serve")));
+            return Err(
+                self.not_recovered(start, &format!("the quorum of nodes {nodes:?} is not serving requests"))
+            );
         }
         let timeout = self.plan.election_timeout().as_nanos().max(1);
         let thousandths = self.now.saturating_since(start).as_nanos() * 1000 / timeout;
         Ok(u64::try_from(thousandths).unwrap_or(u64::MAX))
     }
 
-    /// The time limit for recovery, including time to send each missing entry in its own message.
+    /// The recovery timeout, including time to send each missing entry in its own message.
     pub(super) fn bound(&self) -> Duration {
         let nodes = (0..self.cluster.node_count()).map(|place| self.cluster.node(place));
         let last = nodes.clone().map(|node| node.with_disk(LogImage::last).index).max().unwrap_or_default();
@@ -232,7 +233,7 @@ impl World {
         (0..self.cluster.node_count()).try_for_each(|node| self.heal_node(node))
     }
 
-    /// Checks that all members reach the same state within the time limit.
+    /// Checks that all members converge within the recovery timeout.
     fn await_convergence(&mut self) -> Result<(), Violation> {
         let start = self.now;
         if self.run_until(start + self.bound(), |world| world.unsettled().is_none())? {
@@ -252,10 +253,10 @@ impl World {
         };
         let is_promoted = self.cluster.awaiting_promotion().into_iter().all(|node| !self.is_sound(node));
         let missing = [
-            (self.clients.iter().any(|client| client.request.is_some()), "a client waits for an answer"),
+            (self.clients.iter().any(|client| client.request.is_some()), "a client is awaiting a response"),
             (index < acknowledged, "no member has applied all acknowledged entries"),
             (self.cluster.unanswered() > 0, "a node has not answered a request"),
-            (self.cluster.has_busy_service(), "an application still sends requests"),
+            (self.cluster.has_busy_service(), "an application is still sending requests"),
             (self.cluster.is_joint(), "the configuration is still joint"),
             (!is_promoted, "a learner is not promoted"),
             (self.cluster.is_led_from_outside(), "the leader is not a voter"),

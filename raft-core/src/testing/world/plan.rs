@@ -47,22 +47,22 @@ pub(super) struct NetworkPlan {
 
 #[derive(Clone, Debug)]
 pub(super) struct DiskPlan {
-    /// The duration of most syncs.
+    /// The normal fsync latency.
     pub(super) sync: Range,
     pub(super) late_permille: u64,
-    /// The maximum duration of an unusually slow sync.
+    /// The maximum latency of an unusually slow fsync.
     pub(super) late: Duration,
     pub(super) snapshot_fails_permille: u64,
-    /// The additional time of each disk job, by node. Nodes after the end of the list have none.
+    /// Extra latency per disk job, indexed by node. Missing elements count as zero.
     pub(super) delays: Vec<Duration>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct ClientsPlan {
     pub(super) count: u16,
-    /// The time between an answer and the next request.
+    /// The delay between a response and the next request.
     pub(super) think: Range,
-    /// The time that a client waits for an answer.
+    /// The client's request timeout.
     pub(super) patience: Duration,
     pub(super) read_permille: u64,
     /// The probability that a read uses a lease.
@@ -83,7 +83,8 @@ pub struct Plan {
     pub(super) disk: DiskPlan,
     pub(super) clients: ClientsPlan,
     pub(super) faults: Vec<FaultPlan>,
-    /// The fault injection phase continues until this rare state, so that the lasting faults begin in it.
+    /// If set, extends fault injection until this rare state is reached, so that the lasting faults start from that
+    /// state.
     pub(super) final_mark: Option<Mark>,
 }
 

@@ -1,4 +1,4 @@
-//! Orders future events by their time.
+//! The simulator's event queue, ordered by time.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ pub(super) enum Event {
     Reconnect { partition: u32 },
 }
 
-/// A job of a node's disks.
+/// A kind of disk job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Job {
     Sync,
@@ -55,14 +55,14 @@ impl Queue {
         Some((next.key().0, next.remove()))
     }
 
-    /// Loses the first message that waits for the narrow link between two nodes.
+    /// Drops the first message queued on the bandwidth-limited link between two nodes.
     pub(super) fn drop_next_transmission(&mut self, from: usize, to: usize) {
         let is_on_link =
             |event: &Event| matches!(event, Event::Transmitted(sent) if sent.from == from && sent.to == to);
         self.events.extract_if(.., |_, event| is_on_link(event)).next();
     }
 
-    /// Removes and returns the events that `is_taken` selects, in the order of their times.
+    /// Removes and returns the events that match `is_taken`, in time order.
     pub(super) fn extract(&mut self, is_taken: impl Fn(&Event) -> bool) -> Vec<Event> {
         self.events.extract_if(.., |_, event| is_taken(event)).map(|(_, event)| event).collect()
     }

@@ -7,7 +7,7 @@ use crate::testing::cluster::{Action, Delivery, Violation};
 use crate::testing::rules::guarded;
 use crate::time::Time;
 
-/// An action, its time and its node.
+/// An action, with when and where it was performed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     /// The simulated time.
@@ -84,7 +84,7 @@ fn record(seed: u64, plan: &Plan, run: impl FnOnce(&mut World) -> Result<Report,
             world.recording = Some(Recording::default());
             let outcome = guarded(|| run(&mut world));
             let mut recording = world.recording.unwrap_or_default();
-            // A violation interrupts the last action, so this action has no trace hash yet.
+            // If a violation interrupted the last action, fill in that action's missing trace hash.
             recording.traces.resize(recording.steps.len(), world.cluster.tally().trace_hash);
             RecordedRun { outcome, recording }
         }
