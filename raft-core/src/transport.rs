@@ -1,4 +1,4 @@
-//! Defines the trait of the network between nodes. The crate raft-net implements this trait.
+//! The [`Transport`] trait, which abstracts the network between nodes. raft-net implements it.
 
 use std::sync::Arc;
 
@@ -9,11 +9,11 @@ use crate::raft::message::Message;
 use crate::snapshot::{ChunkSink, ChunkSource, SnapshotInfo, SnapshotOffer};
 use crate::types::{ClusterId, NodeId};
 
-/// Why the transport has dropped a message immediately.
+/// Why the transport dropped a message instead of queuing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// The transport does not know an address of the peer.
+    /// No address is known for the peer.
     #[error("peer {to}: no address known")]
     UnknownPeer {
         /// The receiver of the message.
@@ -30,16 +30,15 @@ pub enum SendError {
 /// An event of a [`Transport`].
 #[derive(Clone, Debug)]
 pub enum TransportEvent {
-    /// A message from a peer. The handshake has accepted the peer, and the transport has verified the
-    /// checksums of the payloads.
+    /// A message from a peer that passed the handshake. The payload checksums have been verified.
     Message {
         /// The sender of the message.
         from: NodeId,
         /// The message.
         message: Message,
     },
-    /// Messages to this peer may be lost, because its connection has broken or could not be opened. Report
-    /// each such failure: a leader [steps down](crate::Input::Unreachable) if they keep it from replicating.
+    /// The connection to this peer broke or could not be opened, so messages may be lost. Report every failure: a leader
+    /// [steps down](crate::Input::Unreachable) if connection failures prevent replication.
     Unreachable {
         /// The peer whose connection is broken.
         peer: NodeId,
@@ -74,7 +73,7 @@ pub enum TransportEvent {
         from: NodeId,
         /// The offer of the leader.
         offer: SnapshotOffer,
-        /// Whether the sink has the whole file, and has finished without an error.
+        /// Whether the sink received the whole file and finished successfully.
         complete: bool,
     },
     /// The transfer of a snapshot to a peer has ended.
@@ -93,9 +92,9 @@ pub enum TransportEvent {
 /// # Contract
 /// * **Messages** can be lost, repeated, delayed and reordered. The transport never changes a message, never
 ///   reports a wrong sender, and never delivers a message from another cluster.
-/// * **Lanes.** Votes, heartbeats and responses never queue behind log entries, and log entries never queue
-///   behind snapshot data. An AppendEntries without entries should stay behind earlier ones: if it overtakes them,
-///   the leader takes them for lost and sends them again.
+/// * **Lanes.** Votes, heartbeats and responses never queue behind log entries, and log entries never queue behind
+///   snapshot data. An empty AppendEntries should not overtake earlier AppendEntries messages, or the leader will assume
+///   they were lost and resend them.
 /// * **Limits.** All queues are bounded. If a queue is full, the transport drops the message. The transport
 ///   then returns [`SendError`] or reports [`TransportEvent::Unreachable`].
 /// * No method blocks. The transport calls the methods of each [`ChunkSource`] and [`ChunkSink`] on

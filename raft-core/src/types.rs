@@ -193,7 +193,7 @@ pub struct HardState {
     pub cluster_id: Option<ClusterId>,
     /// The latest term that the node knows.
     pub current_term: Term,
-    /// The candidate that has this node's vote in `current_term`.
+    /// The candidate this node voted for in `current_term`.
     pub voted_for: Option<NodeId>,
 }
 

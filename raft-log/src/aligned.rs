@@ -23,7 +23,7 @@ impl AlignedBuffer {
     /// Calls `fill`, which must append exactly `length` bytes to the vector.
     pub(crate) fn append<T>(&mut self, length: usize, fill: impl FnOnce(&mut Vec<u8>) -> T) -> T {
         let total = self.len() + length;
-        // The vector must not grow by itself, because its new address would need a different padding.
+        // Reallocate explicitly: if `Vec` grew by itself, the padding would be wrong for the new address.
         if self.padding + total > self.bytes.capacity() {
             let mut bytes = Vec::<u8>::with_capacity((PAGE + total).next_power_of_two());
             let address = bytes.as_ptr().addr();

@@ -46,10 +46,10 @@ const MAX_RECYCLED: usize = 8;
 /// The log keeps files for reuse only while the free space is at least this multiple of the [`Reserve`].
 const RECYCLE_HEADROOM: u64 = 2;
 
-/// A short segment has this fraction (1/16) of the normal length.
+/// Ratio of the normal segment length to the length of a short segment.
 const SHORT_PER_SEGMENT: u64 = 16;
 
-/// A large reserve makes short segments longer, so that at most this many fit into it. Each is an open file.
+/// Maximum number of short segments in the reserve, to limit open files. A larger reserve makes them longer.
 const SHORT_PER_RESERVE: u64 = 64;
 
 /// Creates and removes segment files. The writer and the background thread each have a clone, and all clones
@@ -80,8 +80,8 @@ struct PendingWork<F: Fs> {
     /// Segments to remove, oldest first.
     unneeded: VecDeque<Arc<Segment<F>>>,
     spare: Need,
-    /// Whether the application has set the reserve since the last check of the spare file. Compaction does not
-    /// trigger that check: it coincides with the removal of a snapshot, whose bytes are briefly neither reusable nor free.
+    /// Whether the reserve was set since the last `free_reserve`. Compaction does not set this flag, because a snapshot
+    /// is deleted at the same time, and its space briefly shows as neither reusable nor free.
     has_new_reserve: bool,
     /// The error from a failed removal of a segment. The writer picks it up in `check` and reports it.
     failure: Option<IoFailure>,
@@ -172,7 +172,7 @@ impl<F: Fs> Background<F> {
         }))
     }
 
-    /// The reference is weak, so that the reserve does not keep the directory locked after the log is closed.
+    /// Creates the reserve with a weak reference, so it does not keep a closed log's directory locked.
     fn new_reserve(shared: Weak<Shared<F>>, stats: Arc<LogStats>) -> Reserve {
         Reserve::new(stats, move || {
             if let Some(shared) = shared.upgrade() {
@@ -275,13 +275,13 @@ impl<F: Fs> Background<F> {
         Ok(())
     }
 
-    /// Whether the `required` bytes are free. `required` gets the part of `reserve` that no reusable file covers.
+    /// Whether at least `required(n)` bytes are free, where `n` is `reserve` minus the reusable bytes.
     fn has_free_space(&self, reserve: u64, required: impl Fn(u64) -> u64) -> Result<bool, IoFailure> {
         let directory = &self.0.directory;
         if directory.available()? >= required(reserve) {
             return Ok(true);
         }
-        // An earlier measurement will not do: a file that was removed since would count as both free and reusable.
+        // Measure both values afresh, or a recently deleted file would be counted as both free and reusable.
         let space = FreeSpace::measure(|| directory.available(), || self.0.reserve.measure_reusable())?;
         Ok(space.min_free >= required(reserve.saturating_sub(space.reusable)))
     }
@@ -301,7 +301,7 @@ impl<F: Fs> Background<F> {
         Ok(())
     }
 
-    /// Frees disk space for `reserve`: first that of the recycled files, then that of the spare file.
+    /// Frees disk space for `reserve` by deleting recycled files and, if necessary, truncating the spare file.
     fn free_reserve(&self, files: &mut Files<F>, reserve: u64) -> Result<(), IoFailure> {
         self.trim_recycled(files, reserve)?;
         match &mut files.spare {
@@ -389,8 +389,8 @@ impl<F: Fs> Background<F> {
         }
     }
 
-    /// Completes the spare file while a write waits for it. The file gets at least `least` bytes. Returns
-    /// `false` if even a short segment does not fit.
+    /// Extends the spare file to at least `least` bytes for a blocked write. Returns `false` if even a short segment does
+    /// not fit.
     fn complete_spare(&self, files: &mut Files<F>, least: u64) -> Result<bool, IoFailure> {
         let Shared { usual, reserve, .. } = &*self.0;
         let kept_free = reserve.with_margin(*usual);
@@ -404,7 +404,7 @@ impl<F: Fs> Background<F> {
         if files.has_spare() {
             return Ok(true);
         }
-        // The log has reported a full disk, and a short segment does not end that state.
+        // Fall back to a short segment. The disk is still reported as full.
         reserve.record_shortage();
         let short = page_multiple((usual / SHORT_PER_SEGMENT).max(reserve.bytes() / SHORT_PER_RESERVE));
         let short = short.min(*usual).max(least);

@@ -22,8 +22,8 @@
 //! to the header checksum, but are not stored in the batch. So the log never accepts a batch that was written
 //! for another node, file or offset. Such a batch can come from a misdirected write or a copied file.
 //!
-//! Recovery looks for headers in every page, including the pages of payloads. A client can guess the place of its
-//! payload. So the checksum also depends on the *salt*, a random number of the segment that never leaves the node.
+//! Recovery searches every page for headers, including payload pages. To stop a client that guesses the place from
+//! forging a header, the checksum includes the *salt*, a random per-segment number that never leaves the node.
 //!
 //! Invariant (chain): a batch contains the header checksum of the batch before it. When recovery discards an
 //! incomplete write (a torn tail), its batches can stay in the file. If the log later writes a different
@@ -141,7 +141,7 @@ pub enum BatchFault {
         /// Bytes from the start of the batch to the end of the segment.
         room: u64,
     },
-    /// This program does not know the kind of the batch, or one of its flags.
+    /// This version does not support the batch's kind or one of its flags.
     #[error(
         "batch kind is {kind} with flags {flags:#04x} (expected a kind and flags that this version supports)"
     )]
@@ -168,8 +168,8 @@ pub enum BatchFault {
         /// The entry that does not match the log: the entry that the batch claims to follow, or one of the
         /// batch's own entries.
         found: EntryId,
-        /// The last entry of the log, if `found` must equal or follow that entry. Otherwise the log's entry
-        /// at the index of `found`, or the last entry if the log has none there.
+        /// The entry that `found` was compared with. For an append check, this is the log's last entry. Otherwise it is
+        /// the entry at `found`'s index, or the last entry if that index is not in the log.
         expected: EntryId,
     },
 }

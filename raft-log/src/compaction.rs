@@ -11,9 +11,9 @@ impl<F: Fs> Writer<F> {
     /// currently writes to.
     pub(crate) fn compact(&mut self, through: LogIndex) -> Result<(), IoFailure> {
         while let Some(segment) = self.durable.oldest_without_entries_after(through) {
-            // The segment may be obsolete only because the newest batch has replaced its entries. Without a mark,
-            // corruption in that batch would undo the replacement, and the log would start after an uncommitted entry.
-            // The removal does not wait for a mark that the disk has no space for, because it frees that space.
+            // Mark the newest batch as durable first, since it may have replaced this segment's entries. If it were
+            // unmarked and became corrupt, recovery would discard it, and the log would start after an uncommitted entry.
+            // If the disk is too full for the mark, remove the segment anyway to free space.
             self.tail.commit_mark()?;
             let base = self.durable.forget_oldest();
             self.forget_through(base);

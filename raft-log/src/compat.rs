@@ -11,6 +11,6 @@ pub(crate) fn count_sync(stats: &LogStats, sync: Duration) {
     let micros = u64::try_from(sync.as_micros()).unwrap_or(u64::MAX);
     stats.log_syncs.add(1);
     stats.total_sync_micros.add(micros);
-    // A counter can only add, and wraps around. Adding the difference therefore sets the value.
+    // Counters only support wrapping addition, so set the value by adding the difference.
     stats.last_sync_micros.add(micros.wrapping_sub(stats.last_sync_micros.get()));
 }

@@ -111,7 +111,7 @@ impl<F: Fs> Directory<F> {
         self.fs.open(path, true).map_err(IoFailure::on(Action::Open, path))
     }
 
-    /// The temporary name of the file that later gets the name `path`.
+    /// The temporary name used while `path` is being created.
     pub(crate) fn unfinished_path(path: &Path) -> PathBuf {
         let mut name = path.as_os_str().to_owned();
         name.push(UNFINISHED_SUFFIX);

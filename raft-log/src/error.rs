@@ -15,11 +15,11 @@ use crate::page::PageFault;
 ///
 /// Restoring an older copy of the directory is unsafe. A node that has lost its vote may vote twice in one term.
 /// If a node has lost acknowledged entries, the cluster may lose committed entries.
-pub(crate) const ADVICE: &str = "restore this directory exactly as it last was, never an older copy: an older copy lacks votes and \
+pub(crate) const ADVICE: &str = "restore this directory to its exact latest state, never an older copy, which would be missing votes and \
     acknowledged entries. If that is impossible, replace this node with a new node that has an empty directory and a new id, \
     through a membership change";
 
-/// An operation of the operating system that the log uses.
+/// A file system operation performed by the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Action {
@@ -76,12 +76,12 @@ pub struct IoFailure {
     pub action: Action,
     /// The file or directory.
     pub path: PathBuf,
-    /// The error of the operating system.
+    /// The underlying OS error.
     pub source: io::Error,
 }
 
 impl IoFailure {
-    /// Adds action and path to an error of the operating system.
+    /// Adds the action and path to an OS error.
     pub(crate) fn on(action: Action, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { action, path: path.to_owned(), source }
     }
@@ -170,17 +170,17 @@ pub enum OpenError {
         /// What is wrong with the second copy.
         second: PageFault,
     },
-    /// The file has valid metadata of two nodes: files of two directories were mixed.
-    #[error("{}: found metadata of node {first} and of node {second} (expected one node); {ADVICE}", path.display())]
+    /// The file holds valid metadata from two different nodes, so their directories were mixed up.
+    #[error("{}: contains metadata from two different nodes, {first} and {second}; {ADVICE}", path.display())]
     MetadataMixed {
         /// The metadata file.
         path: PathBuf,
         /// One of the two nodes.
         first: NodeId,
-        /// The other one of the two nodes.
+        /// The other node.
         second: NodeId,
     },
-    /// A newer version of this program wrote the file. Run that version.
+    /// The file was written by a newer release. Run that release.
     #[error(
         "{}: format version is {found} (expected at most {newest}); run the newer version that wrote it",
         path.display()
@@ -190,7 +190,7 @@ pub enum OpenError {
         path: PathBuf,
         /// Format version of the file.
         found: u32,
-        /// The newest format version that this program reads.
+        /// The newest supported format version.
         newest: u32,
     },
     /// The length of a file has changed since it was created. The log itself never changes this length.
@@ -212,7 +212,7 @@ pub enum OpenError {
         fault: PageFault,
     },
     /// The directory contains a segment of another node.
-    #[error("{}: found a segment of node {found:016x} (expected node {expected}); {ADVICE}", path.display())]
+    #[error("{}: this segment belongs to node {found:016x}, not to node {expected}; {ADVICE}", path.display())]
     Foreign {
         /// The segment file.
         path: PathBuf,
@@ -236,8 +236,8 @@ pub enum OpenError {
     /// Acknowledged entries are corrupt.
     #[error("{0}; these entries were acknowledged; {ADVICE}")]
     Damaged(Damage),
-    /// A configuration entry has a valid checksum but cannot be decoded. A newer version of this program
-    /// wrote the entry, or there is a bug.
+    /// A configuration entry has a valid checksum but cannot be decoded. Either a newer release wrote it, or there is a
+    /// bug.
     #[error(
         "{}, offset {offset}: configuration entry {index}: {source}; run the newer version that wrote it, or report \
          a bug if there is none",
@@ -299,7 +299,7 @@ pub enum WriteError {
     Io(#[from] IoFailure),
     /// The new entries do not follow the log's last entry. The caller violated the contract of `LogStore`.
     #[error(
-        "append to the log: block starts with entry {found} (expected an entry that follows {last}); report this bug"
+        "cannot append to the log: entry {found} does not follow the last entry, {last}; report this bug"
     )]
     NotContiguous {
         /// First entry of the block.
@@ -309,7 +309,7 @@ pub enum WriteError {
     },
     /// The entries to remove are before the start of the log. The caller violated the contract of `LogStore`.
     #[error(
-        "truncation of the log: first entry to remove is {from} (expected an entry after {base}); report this bug"
+        "cannot truncate the log from entry {from}: the log starts after entry {base}; report this bug"
     )]
     TruncatesBase {
         /// First entry to remove.
@@ -320,7 +320,7 @@ pub enum WriteError {
     /// A fill (a write that repairs corrupt entries) contains an entry whose index and term are not in the
     /// log. The caller violated the contract of `LogStore`.
     #[error(
-        "repair of the log: found entry {found} (expected an entry of the log, {expected:?}); report this bug"
+        "cannot repair the log: entry {found} does not match the existing entry, {expected:?}; report this bug"
     )]
     FillsOther {
         /// The new entry.
@@ -333,7 +333,7 @@ pub enum WriteError {
     Panicked {
         /// Name of the thread.
         thread: String,
-        /// Message of the panic.
+        /// The panic message.
         message: String,
     },
 }

@@ -7,10 +7,10 @@
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct FreeSpace {
-    /// The smaller reading, with which no byte counts as both free and reusable. The log uses this value, so that it
-    /// never takes the snapshot's space.
+    /// The lower of the two free-space readings, which never double-counts reusable bytes. The log uses this value so
+    /// that it never consumes space needed for the snapshot.
     pub min_free: u64,
-    /// The larger reading, with which every byte counts at least once. The alarm uses this value to avoid false alarms.
+    /// The higher of the two readings, which never undercounts. The low-space alarm uses it to avoid false positives.
     pub max_free: u64,
     /// See [`Reserve::count_reusable`](crate::Reserve::count_reusable).
     pub reusable: u64,

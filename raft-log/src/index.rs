@@ -114,16 +114,14 @@ impl Index {
         Some(Position { last: next_fill.map_or(found.last, |next| found.last.min(next.prev())), ..*found })
     }
 
-    /// The first and the last entry in the segment with this number. `None` if the segment has no entry of
-    /// the log.
+    /// The first and last live entries in `segment`, if any.
     pub(crate) fn entries_in(&self, segment: u64) -> Option<(LogIndex, LogIndex)> {
         let start = self.positions.partition_point(|position| position.segment < segment);
         let end = self.positions.partition_point(|position| position.segment <= segment);
         (start < end).then(|| (self.positions[start].first, self.positions[end - 1].last))
     }
 
-    /// The last entry in the oldest segment, whose number is `segment`. `None` if the segment has no entry of
-    /// the log.
+    /// The last live entry, if any, in `segment`, which must be the oldest segment.
     pub(crate) fn last_in_oldest(&self, segment: u64) -> Option<LogIndex> {
         let end = self.positions.partition_point(|position| position.segment <= segment);
         end.checked_sub(1).map(|at| self.positions[at].last)

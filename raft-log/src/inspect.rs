@@ -41,22 +41,21 @@ const READ_BYTES: usize = 1 << 20;
 
 /// What the segments of a log contain.
 pub struct Inspection<F: Fs> {
-    /// The node that has written the log.
+    /// The node that wrote the log.
     pub node_id: NodeId,
     /// The segments, oldest first. Segments with a corrupt header are not in this list. `refusals` contains
     /// their errors.
     pub segments: Vec<SegmentContents>,
     /// The newest configuration in the log, with the index of its entry.
     pub configuration: Option<(LogIndex, Configuration)>,
-    /// The corrupt entries whose index and term are known, in ascending order. A node gets them again from
-    /// other nodes.
+    /// Corrupt entries with a known index and term, in ascending order. The node refetches them from its peers.
     pub damage: Vec<DamagedEntries>,
     /// The incomplete write at the end of the log, which the next call of `open` removes.
     pub torn_tail: Option<TornTail>,
     /// The errors in the segments that make `open` fail. Each error says where entries are lost. `open` can
     /// also fail because of the metadata or a snapshot, but those errors are not listed here.
     ///
-    /// An inspection reads no snapshot. So it also lists lost batches that opening skips if a snapshot covers them.
+    /// Inspection ignores snapshots, so this includes lost batches that `open` would skip as covered by a snapshot.
     pub refusals: Vec<OpenError>,
     parts: Vec<Part<F>>,
 }
@@ -158,7 +157,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: F) -> Result<Inspection<F>, OpenError> {
     read_segments(&directory, node_id, &segments, sequences.last().copied(), refusals)
 }
 
-/// `newest` is the sequence number of the last file in the directory, which `segments` may lack.
+/// `newest` is the sequence number of the last segment file, even if that file could not be opened.
 fn read_segments<F: Fs>(
     directory: &Directory<ReadOnly<F>>,
     node_id: NodeId,
@@ -269,10 +268,9 @@ impl<F: Fs> Part<F> {
     }
 }
 
-/// Finds the place at which reading can continue after recovery has failed with `refusal`: the next intact
-/// batch header after the corruption, or the next segment. Drops all earlier segments from `segments`, and
-/// returns the offset at which to continue in the first remaining one. Reading can continue only after
-/// `OpenError::Damaged`. In every other case, this function empties `segments`.
+/// Skips past the corruption in `refusal`, to the next intact batch header or the next segment. Pops the skipped segments
+/// and returns the offset at which to resume. Unless `refusal` is `OpenError::Damaged`, reading cannot resume and
+/// `segments` is emptied.
 fn skip_damage<F: Fs>(
     segments: &mut VecDeque<Arc<Segment<F>>>,
     refusal: Option<&OpenError>,

@@ -58,7 +58,7 @@ impl<F: Fs> SegmentedLog<F> {
         !self.writes.is_empty() && !self.is_waiting()
     }
 
-    /// Whether writes wait for free disk space.
+    /// Whether writes are waiting for disk space.
     pub(crate) fn is_waiting(&self) -> bool {
         !self.poisoned && self.writer.is_waiting()
     }

@@ -1,4 +1,4 @@
-//! Read-only memory maps of segment files, and the release of free memory. This file contains all `unsafe` code of the workspace.
+//! Maps segment files read-only, and returns free heap memory to the OS. All `unsafe` code in the workspace is here.
 //!
 //! Invariant (immutable prefix): the durable bytes at the start of a segment never change. Other processes do
 //! not change them either, because this process holds the lock of the directory.
@@ -24,7 +24,7 @@ use memmap2::{MmapOptions, MmapRaw, UncheckedAdvice};
 /// The maximum length of a [`Window`], unless one view is longer.
 const WINDOW_BYTES: usize = 4 << 20;
 
-/// The kernel also maps the cached neighbours of a page, in aligned ranges of at most this length.
+/// Upper bound on the aligned range of cached pages that the kernel maps around a page fault.
 const NEIGHBOURS_BYTES: usize = 2 << 20;
 
 /// A memory map of a whole segment file.

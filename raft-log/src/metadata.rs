@@ -42,8 +42,7 @@ pub(crate) struct Slot {
 type Slots = Vec<Result<Slot, PageFault>>;
 
 impl Slot {
-    /// The numbers of the two slots that store the copies of this update, in the order in which they are
-    /// written.
+    /// The two slots that store this update, in write order.
     const fn numbers(&self) -> [usize; 2] {
         let first = (self.generation % 2) as usize;
         [first, first + 2]

@@ -239,7 +239,8 @@ impl<F: Fs> Changes<'_, F> {
         if let Some(unused) = &recovery.unused {
             let unused = self.directory.open_or_create(unused.path.clone())?;
             self.directory.rename(unused, &self.directory.spare_path())?;
-            // The log later overwrites the header of this file. A torn header must not have the name of a segment.
+            // Make the rename durable before the header is overwritten, so a crash cannot leave a segment with a torn
+            // header.
             self.directory.sync()?;
         }
         self.unfinished.iter().try_for_each(|path| self.directory.remove(path))

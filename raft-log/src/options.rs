@@ -18,7 +18,7 @@ pub enum Verify {
     All,
 }
 
-/// The options of a log: sizes, times, and how much is verified at opening.
+/// Log options: sizes, timing and startup verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogOptions {
     /// Size of a segment file in bytes, rounded up to whole pages. Default 64 MiB. A batch that does not fit

@@ -16,7 +16,7 @@ use raft_core::fs::{
 
 /// Page size in bytes. Every batch is page-aligned, so that no write touches a page that holds durable bytes.
 pub(crate) const PAGE: usize = 4096;
-/// The format version that this program writes, and the newest one that it reads.
+/// The format version written by this release, and the newest it can read.
 pub(crate) const FORMAT_VERSION: u32 = 1;
 
 const VERSION_AT: usize = 8;
@@ -36,7 +36,7 @@ pub enum PageFault {
     Magic {
         /// The first eight bytes of the page.
         found: Magic,
-        /// The first eight bytes that a page of the expected kind has.
+        /// The magic number for the expected page kind.
         expected: Magic,
     },
     /// The page is torn or corrupt.
@@ -47,12 +47,12 @@ pub enum PageFault {
         /// CRC-32 stored at the end of the page.
         expected: u32,
     },
-    /// The page is intact, but this program does not know its format.
+    /// The page is intact, but its format version is not supported.
     #[error("page format version is {found} (expected at most {newest})")]
     NewerFormat {
         /// Format version of the page.
         found: u32,
-        /// Newest format version that this program reads.
+        /// The newest supported format version.
         newest: u32,
     },
     /// The page is intact, but a field has an impossible value.
@@ -96,7 +96,7 @@ impl Page {
         page
     }
 
-    /// Checks that `bytes` are an intact page of this kind, in a format that this program reads.
+    /// Checks the page's magic number, checksum and format version.
     pub(crate) fn check(bytes: [u8; PAGE], magic: Magic) -> Result<Self, PageFault> {
         let page = Self(bytes);
         let found = Magic(bytes_at(&page.0, 0));

@@ -52,8 +52,7 @@ impl Answer {
     }
 }
 
-/// The last entry of `block` that fits into `room` bytes. If not even the first entry fits, the result is
-/// still the first entry.
+/// The last entry of `block` that fits in `room` bytes, or the first entry if none fits.
 fn last_that_fits(block: &Block, room: usize) -> LogIndex {
     let mut bytes = block.encoded_bytes() - block.table().len() - block.payload().len();
     let fits = block.entries().take_while(|entry| {
@@ -68,15 +67,14 @@ impl<F: Fs> LogReader<F> {
         Self { durable, stats }
     }
 
-    /// Reads the requested entries, up to the last durable one. The answer is empty if the first entry is not
-    /// durable yet.
+    /// Reads the requested entries, up to the last durable one. The result is empty if the first entry is not durable
+    /// yet.
     ///
     /// A read costs one lookup for each batch, and one checksum for each returned entry. The bytes of mapped
     /// files are not copied.
     ///
     /// # Errors
-    /// The first requested entry is compacted or corrupt. If a later entry is corrupt, the answer ends before
-    /// it.
+    /// The first requested entry is compacted or corrupt. If a later entry is corrupt, the result ends before it.
     pub fn read(&self, request: ReadRequest) -> Result<Vec<Block>, ReadFailure> {
         let mut answer = Answer { blocks: Vec::new(), room: request.max_bytes };
         let mut next = request.from;

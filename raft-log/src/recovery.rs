@@ -18,8 +18,8 @@
 //! [`Recovery::bridge`]. If that header does not determine the terms of these entries, recovery refuses the
 //! log, unless a snapshot covers them.
 //!
-//! A page that the disk cannot read counts as corrupt. But recovery fails if such a page is after the last valid
-//! batch. The error may be temporary, and the page may contain acknowledged entries.
+//! An unreadable page is treated as corrupt. If it lies after the last valid batch, recovery fails instead, because the
+//! I/O error may be transient and the page may hold acknowledged entries.
 //!
 //! Recovery checks all payloads in the last segment that has batches. In older segments, it checks only the
 //! blocks that contain a configuration, unless the option `Verify::All` is set.
@@ -30,8 +30,8 @@
 //!   mark (a batch without entries) follows. The log writes a mark when it is opened, closed, idle or out of
 //!   space. So recovery can mistake such corruption for a torn tail only after a crash within
 //!   [`LogOptions::idle_mark`](crate::LogOptions::idle_mark) of a write.
-//! * Corruption in a batch and to all later batches. Only later batches record that a batch was durable, so this
-//!   corruption also destroys the evidence.
+//! * Corruption of a batch and all later batches. Only later batches record that a batch was durable, so this corruption
+//!   also destroys the evidence.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -73,10 +73,11 @@ pub(crate) struct Recovery<F: Fs> {
     /// The first corrupt batch whose entries are still unknown. [`Recovery::bridge`] infers their indexes and
     /// terms from the next intact header.
     lost: Option<Damage>,
-    /// The corruption in the oldest batch, if the log starts after that batch.
+    /// Set if the oldest batch is corrupt and recovery had to start the log after it.
     ///
-    /// Invariant (lost-is-not-compacted): such a log must reach back to the snapshot, perhaps through a later
-    /// truncation. The lost entries may be uncommitted, and a node treats all entries before its log as committed.
+    /// Invariant (lost-is-not-compacted): if this is set, recovery must end with no gap between the snapshot and the log
+    /// (a later truncation may close it). A node treats everything before its log as committed, but the lost entries may
+    /// not be.
     lost_start: Option<Damage>,
     /// Header of the last batch.
     pub(crate) newest: Option<BatchHeader>,

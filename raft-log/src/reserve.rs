@@ -11,11 +11,11 @@ use crate::stats::LogStats;
 /// The log can remove old entries only after a snapshot. So the application should reserve enough disk space
 /// for the next snapshot. As the disk fills, the log takes these steps:
 ///
-/// 1. The log reports a full disk if it has no space for the segment that it creates in advance. This segment
-///    must leave the reserve free, and a margin: the smaller of the reserve and one segment. The margin is for the
-///    entries that arrive before the application refuses writes.
-/// 2. When the current segment is full, the log continues with short segments. After the next snapshot,
-///    compaction then frees nearly all space of the log.
+/// 1. The log reports a full disk when it cannot preallocate a segment and still leave the reserve plus a margin free.
+///    The margin, the smaller of the reserve and one segment, absorbs entries that arrive before the application starts
+///    rejecting writes.
+/// 2. When the current segment fills up, the log switches to short segments, so that compaction after the next snapshot
+///    can free nearly all of its space.
 /// 3. If even a short segment needs reserved space, the log needs a [permit](Self::set_permits). Without
 ///    one, writes wait.
 #[derive(Clone)]
@@ -57,9 +57,9 @@ impl Reserve {
         (self.0.recheck)();
     }
 
-    /// Sets a function that measures the occupied bytes which the next snapshot can reuse, such as an obsolete
-    /// snapshot or its own partial file. These bytes count towards the reserve. The log calls `measure` on its own
-    /// threads, and only when the free space alone is not enough.
+    /// Registers a callback that measures the used disk space the next snapshot can reclaim, such as obsolete or partial
+    /// snapshot files. This space counts towards the reserve. The log calls `measure` on its own threads, and only when
+    /// free space alone is not enough.
     ///
     /// Do not subtract these bytes from the argument of [`set`](Self::set) instead. Once such a file is removed,
     /// its bytes would count twice until the next call, and the log could take the snapshot's space.
@@ -69,8 +69,8 @@ impl Reserve {
 
     /// Sets how many of the next short segments may take reserved space. Initially, all of them may.
     ///
-    /// Keep the number at 0 only while a snapshot can succeed and cover more entries. Otherwise nothing frees
-    /// space, and even the commands that delete data wait forever.
+    /// Keep this at 0 only while a new snapshot is possible and would cover more entries. Otherwise no space is ever
+    /// freed, and all writes block forever, including deletes.
     pub fn set_permits(&self, segments: u64) {
         self.0.permits.store(segments, Ordering::Relaxed);
     }

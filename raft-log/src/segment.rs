@@ -36,18 +36,18 @@ const MAGIC: Magic = Magic(*b"RAFTSEGM");
 /// The number of bytes that [`is_blank`] reads from the file at once.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// The error number with which the operating system reports an unreadable sector.
+/// The errno for an unreadable sector.
 pub(crate) const EIO: i32 = 5;
 
 /// Offset of the first batch.
 pub(crate) const FIRST_BATCH: u64 = PAGE as u64;
 
-/// Number of pages at the end of a segment that are reserved for four empty batches: a *mark*, which records
-/// earlier batches as durable, a reset, its mark, and the *seal*, which closes the segment. So the log can open,
-/// close, and reset itself once, even if the segment and the disk are full.
+/// Pages reserved at the end of each segment, so the log can open, close and reset once even if the segment and the disk
+/// are full. They hold four empty batches: a *mark* (records earlier batches as durable), a reset, a second mark, and the
+/// *seal* (closes the segment).
 pub(crate) const RESERVED_PAGES: u64 = 4;
 
-/// The length of the shortest segment that can hold a batch of `batch_bytes`, which are whole pages.
+/// Minimum segment length for a batch of `batch_bytes`, which must be a multiple of the page size.
 pub(crate) const fn min_capacity(batch_bytes: u64) -> u64 {
     FIRST_BATCH + batch_bytes + RESERVED_PAGES * PAGE as u64
 }
@@ -75,7 +75,7 @@ impl Header {
 /// An open segment, which the writer and the readers share.
 pub(crate) struct Segment<F: Fs> {
     pub(crate) sequence: u64,
-    /// The node that has created the segment.
+    /// The node that created the segment.
     pub(crate) owner: NodeId,
     pub(crate) path: PathBuf,
     /// Length of the file in bytes.
@@ -111,7 +111,6 @@ impl<F: Fs> Segment<F> {
         }
     }
 
-    /// The place of the batch at `offset`.
     pub(crate) const fn place(&self, offset: u64) -> Place {
         Place { node_id: self.owner, segment: self.sequence, offset, salt: self.salt }
     }
@@ -251,7 +250,7 @@ impl<F: Fs> Segment<F> {
         }
     }
 
-    /// Fails if [`salvage`](Self::salvage) has replaced any byte from `offset` on.
+    /// Fails if [`salvage`](Self::salvage) hit an unreadable page at or after `offset`.
     pub(crate) fn check_read_from(&self, offset: u64) -> Result<(), IoFailure> {
         if self.unreadable_end.load(Ordering::Relaxed) > offset {
             return Err(IoFailure::on(Action::Read, &self.path)(io::Error::from_raw_os_error(EIO)));

@@ -105,8 +105,8 @@ impl<F: Fs> Tail<F> {
     /// the disk is full and the batch must wait.
     pub(crate) fn frame(&mut self, draft: &Draft) -> Result<bool, IoFailure> {
         let bytes = draft.disk_bytes();
-        // `open` may have to reset the log, and must succeed on a full disk. So a reset without entries may
-        // use any reserved page except that of the seal.
+        // `open` may have to reset the log on a full disk, so an empty reset batch may use the reserved pages, leaving
+        // one for the seal.
         let is_reset = draft.kind == BatchKind::Reset && draft.blocks.is_empty();
         let reserved = if is_reset { 1 } else { RESERVED_PAGES };
         if !self.fits(bytes, reserved) && !self.rotate(bytes)? {
@@ -116,9 +116,9 @@ impl<F: Fs> Tail<F> {
         Ok(true)
     }
 
-    /// Encodes a mark into the buffer. A mark is an empty batch that records that all earlier batches are
-    /// durable. A mark that records the newest batch for the first time may use any reserved page except that
-    /// of the seal. Other marks may use only the first reserved page. Does nothing if no such page is left.
+    /// Buffers a mark, an empty batch that records all earlier batches as durable. If `needs_mark` is true, the mark may
+    /// use the reserved pages, leaving one for the seal; otherwise it may use only the first reserved page. Does nothing
+    /// if the mark does not fit.
     pub(crate) fn frame_mark(&mut self) {
         let reserved = if self.needs_mark() { 1 } else { RESERVED_PAGES - 1 };
         if self.fits(PAGE as u64, reserved) {
@@ -126,8 +126,8 @@ impl<F: Fs> Tail<F> {
         }
     }
 
-    /// Writes and syncs a mark, unless the newest batch is a mark or the buffer waits for disk space. If the disk
-    /// is full, the mark stays in the buffer.
+    /// Writes and syncs a mark, unless the newest batch is already a mark or buffered batches are waiting for disk space.
+    /// If the disk is full, the mark stays in the buffer.
     pub(crate) fn commit_mark(&mut self) -> Result<(), IoFailure> {
         if self.needs_mark() {
             self.frame_mark();
@@ -219,7 +219,7 @@ impl<F: Fs> Tail<F> {
             }
             let (sequence, capacity) = (self.segment.sequence + 1, min_capacity(bytes));
             let Some(next) = self.background.take(sequence, capacity)? else {
-                // The wait can be long, and no later batch records the last one as durable.
+                // The disk may stay full for a long time, so mark the last batch as durable now.
                 self.commit_mark()?;
                 return Ok(false);
             };

@@ -135,7 +135,7 @@ impl Drop for LogThread {
         self.reads = None;
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
-                tracing::error!("the event sink of the log panicked");
+                tracing::error!("the log's event sink panicked");
             }
         }
     }

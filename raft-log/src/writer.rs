@@ -49,8 +49,8 @@ pub(crate) struct Group {
     drafts: VecDeque<Draft>,
     /// The group's size, to compare with `group_bytes`: the bytes of all entries, plus one page per batch.
     bytes: usize,
-    /// The writes in the group. Each has the value that `written` reaches when the write's last batch is
-    /// encoded. A write is complete once that batch is synced.
+    /// The writes in the group, each paired with the number of its last batch, as counted by `written`. A write is
+    /// complete once that batch is synced.
     writes: VecDeque<(WriteId, u64)>,
     /// Total number of batches taken from `drafts` and encoded since the log was opened.
     written: u64,
@@ -124,7 +124,7 @@ impl<F: Fs> Writer<F> {
         Ok(last)
     }
 
-    /// Whether the group waits for free disk space. Meanwhile, no write can be added to the group.
+    /// Whether the group is waiting for disk space, in which case it accepts no more writes.
     pub(crate) fn is_waiting(&self) -> bool {
         self.group.hard_state.is_some() || !self.group.drafts.is_empty() || !self.tail.is_durable()
     }

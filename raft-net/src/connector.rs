@@ -50,8 +50,7 @@ pub trait Connector: Send + Sync + 'static {
         Ok(vec![address.to_owned()])
     }
 
-    /// Like [`connect`](Self::connect), for one of the results that [`resolve`](Self::resolve) has returned for
-    /// `address`.
+    /// Like [`connect`](Self::connect), but uses an address returned by [`resolve`](Self::resolve).
     ///
     /// # Errors
     /// The errors of [`connect`](Self::connect).
@@ -104,7 +103,7 @@ struct Caller {
     is_granted: AtomicBool,
     is_encrypted: AtomicBool,
     common_name: OnceLock<Option<String>>,
-    /// The log of the listener, and the address of the caller.
+    /// The listener's refusal log and the remote address.
     #[cfg(feature = "tls")]
     refusals: Option<(Arc<RefusalLog>, String)>,
 }
@@ -150,8 +149,8 @@ impl Access {
 
 #[cfg(feature = "tls")]
 impl Access {
-    /// Logs that the application refused a request for lack of a client certificate. Only the application can tell,
-    /// because some requests need no certificate. The listener's log rate limit applies.
+    /// Logs that a request was rejected for lack of a client certificate, subject to the listener's log rate limit. The
+    /// application must call this, because only it knows which requests need a certificate.
     pub fn log_missing_certificate(&self) {
         self.log_refusal(
             "",
@@ -174,7 +173,7 @@ impl Access {
         })))
     }
 
-    /// Gives the caller the access of a listener without TLS.
+    /// Grants access and marks the connection as plaintext.
     pub(crate) fn grant_without_tls(&self) {
         if let Some(caller) = &self.0 {
             caller.is_encrypted.store(false, Ordering::Relaxed);

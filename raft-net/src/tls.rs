@@ -5,7 +5,7 @@
 //! The connecting side verifies `NODE_NAME` instead of the node's host name. So a node can change its address
 //! without a new certificate.
 //!
-//! [`TlsOptions`] has other rules for certificates that lack this name: the dialled host, allowed names and revocation.
+//! For certificates without this name, [`TlsOptions`] offers host name verification, name allowlists and CRLs.
 //!
 //! The certificate files are reloaded when they change. Existing connections keep their certificates. No session is
 //! resumed, so each new connection is verified against the current files.
@@ -141,7 +141,7 @@ pub enum Callers {
 
 /// Accepts encrypted connections.
 ///
-/// The listener logs each refused certificate, with a limit on the rate. The stream then fails with
+/// Rejected certificates are logged (rate-limited), and the stream fails with
 /// [`PermissionDenied`](io::ErrorKind::PermissionDenied).
 pub struct TlsListener {
     inner: Box<dyn Listener>,

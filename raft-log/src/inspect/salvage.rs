@@ -26,7 +26,7 @@ const ANY_NODE: NodeId = NodeId::new(1).expect("not zero");
 /// The readable part of a log.
 #[non_exhaustive]
 pub struct Salvage<F: Fs> {
-    /// The node that has written the log, if any file still names it.
+    /// The node that wrote the log, if any file still records its id.
     pub node_id: Option<NodeId>,
     /// Describes each corrupt or missing part of the files, even if no entry was lost.
     pub problems: Vec<String>,
@@ -35,7 +35,7 @@ pub struct Salvage<F: Fs> {
     log: Inspection<F>,
 }
 
-/// Reads what is left of the log in `dir`, which no process may be writing.
+/// Reads what is left of the log in `dir`. The log must not be written to concurrently.
 ///
 /// # Errors
 /// A problem that the operator can fix without data loss: a file is inaccessible, has a newer format, or belongs to another node.
@@ -68,7 +68,7 @@ pub fn salvage<F: Fs>(dir: &Path, fs: F) -> Result<Salvage<F>, OpenError> {
                 node_id = Some(segment.owner);
                 segments.push(Arc::new(segment));
             }
-            // The header is intact, and names another segment.
+            // The header is intact but belongs to a different segment, so skip the file.
             Err(refusal @ OpenError::SegmentHeader { fault: PageFault::Field { .. }, .. }) => {
                 refusals.push(refusal)
             }
@@ -110,7 +110,7 @@ impl<F: Fs> Salvage<F> {
         reads.map_while(Result::ok).flatten()
     }
 
-    /// All intact entries after `index`, with gaps.
+    /// All intact entries after `index`. They may not be contiguous.
     pub fn readable_after(&self, index: LogIndex) -> impl Iterator<Item = Block> {
         let reads = self.log.parts.iter().flat_map(move |part| {
             part.entries(index.max(part.span.base().index).next(), part.span.last().index)
@@ -120,7 +120,7 @@ impl<F: Fs> Salvage<F> {
 }
 
 impl<F: Fs> Part<F> {
-    /// A later part that starts within this one proves a truncation.
+    /// Upper bound on this part's valid entries. If `later` starts inside this part, the log was truncated there.
     fn last_not_replaced_by(&self, later: &Self) -> LogIndex {
         let base = later.span.base();
         if self.span.entry(base.index).is_some_and(|own| own != base) {
@@ -133,8 +133,8 @@ impl<F: Fs> Part<F> {
 
 /// Opens a segment whose header is corrupt or whose length has changed.
 ///
-/// The salt and the node id change all batch checksums of a segment by the same bits, because a CRC is linear. So the first
-/// batch reveals a salt that works with [`ANY_NODE`], and the checksum of the second batch confirms it.
+/// CRCs are linear, so the unknown salt and node id XOR every batch checksum in the segment with the same constant. The
+/// first batch therefore yields a salt that works with [`ANY_NODE`], and the second batch confirms it.
 fn open_without_header<F: Fs>(
     directory: &Directory<F>,
     sequence: u64,
@@ -157,7 +157,7 @@ fn open_without_header<F: Fs>(
     if second.is_none_or(|second| second.check_link(first.next_link()).is_err()) {
         return Ok(None);
     }
-    // An unused segment in a recycled file has the batches of an old segment, which pass the same test.
+    // Reject a recycled but unused file: its stale batches pass the check above, but have old sequence numbers.
     for other in earlier {
         if header_at(other, FIRST_BATCH)?.is_some_and(|header| header.sequence >= first.sequence) {
             return Ok(None);

@@ -25,7 +25,7 @@ struct Period {
 
 impl RefusalLog {
     pub(crate) fn write(&self, remote: &str, subject: &str, reason: &dyn Display) {
-        // The port changes with each attempt.
+        // Ignore the source port, which changes with each attempt.
         let host = remote.rsplit_once(':').map_or(remote, |(host, _port)| host);
         let refusal = [host.to_owned(), subject.to_owned(), reason.to_string()];
         // A panic never leaves the period invalid, so a poisoned lock is safe to use.

@@ -14,8 +14,8 @@ use super::{Accepted, BoxStream, Connector, Listener, UNIX_PREFIX};
 /// connection would stay unusable long after a network partition has ended.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Like `PEER_TIMEOUT`, for the accepting side. The acknowledgements of its keepalives queue behind the caller's bulk
-/// data, so they can be seconds late on a healthy link.
+/// Like `PEER_TIMEOUT`, for the accepting side. It is longer because keepalive ACKs queue behind the peer's bulk data,
+/// and can be seconds late even on a healthy link.
 const ACCEPTED_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Like `PEER_TIMEOUT`, for a connection between a client and a node. This timeout is longer, because either
@@ -31,7 +31,8 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 #[cfg(target_os = "linux")]
 const NOT_SENT_BYTES: u32 = 256 << 10;
 
-/// The listen backlog. All clients of a failed node reconnect at once, and those that overflow it wait a second to retry.
+/// The listen backlog. It is large because a failed node's clients all reconnect at once, and an overflow delays a client
+/// by a second.
 const BACKLOG: i32 = 4096;
 
 /// Connects a client to a node over TCP, or over a Unix socket if the address is `unix://PATH`.
@@ -125,7 +126,7 @@ impl TcpListener {
         }
     }
 
-    /// Makes this a listener for other nodes, as [`bind_for_peers`](Self::bind_for_peers) creates it.
+    /// Switches to the peer timeout, as used by [`bind_for_peers`](Self::bind_for_peers).
     #[must_use]
     pub fn for_peers(mut self) -> Self {
         self.limit = ACCEPTED_PEER_TIMEOUT;
@@ -154,7 +155,7 @@ impl Listener for TcpListener {
 
 impl Drop for TcpListener {
     fn drop(&mut self) {
-        // A forked child shares the socket until it calls `exec`, and must not keep the port bound.
+        // Shut down explicitly, or a forked child would keep the port bound until it calls `exec`.
         _ = rustix::net::shutdown(&self.listener, rustix::net::Shutdown::Both);
     }
 }
@@ -168,10 +169,10 @@ fn tune(stream: &TcpStream, limit: Duration) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
     #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, limit.as_millis() as u32)?;
-    // Some sandboxes lack this option, and a connection works without it.
+    // Best effort: some sandboxes do not support this option.
     #[cfg(target_os = "linux")]
     drop(socket2::SockRef::from(stream).set_tcp_notsent_lowat(NOT_SENT_BYTES));
-    // Without `TCP_USER_TIMEOUT`, the limit applies only to an idle connection. One lost probe must not close it.
+    // Without `TCP_USER_TIMEOUT`, only idle connections time out. Allow at least two probes, in case one is lost.
     #[cfg(not(target_os = "linux"))]
     sockopt::set_tcp_keepcnt(stream, (limit.div_duration_f32(PROBE_EVERY) as u32).max(2))?;
     Ok(())

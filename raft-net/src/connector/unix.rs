@@ -20,7 +20,7 @@ pub struct UnixListener {
 }
 
 impl UnixListener {
-    /// Creates the socket. Replaces a socket that a killed process has left, but no other file.
+    /// Creates the socket, replacing a stale socket left by a killed process. Other files are never replaced.
     ///
     /// # Errors
     /// The operating system's error: the path is in use, its directory does not exist, or permission is denied.

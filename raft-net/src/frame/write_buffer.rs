@@ -11,8 +11,7 @@ use super::{FrameLimits, HEADER_BYTES, TooLong, checksum};
 /// vectored write.
 const GATHER_BELOW: usize = 1024;
 
-/// Encoded frames that wait to be written. The buffer implements [`Buf`], so that one vectored write can send
-/// all of them.
+/// Encoded frames waiting to be written. Implements [`Buf`], so one vectored write can send them all.
 #[derive(Debug)]
 pub struct WriteBuffer {
     limits: FrameLimits,

@@ -15,7 +15,6 @@ use super::x509::Certificate;
 use super::{Callers, Tls, rules};
 use crate::connector::{Access, BoxStream};
 
-/// An accepted stream.
 pub(super) struct Accepting {
     state: State,
 }
@@ -26,7 +25,6 @@ const HANDSHAKE_RECORD: u8 = 0x16;
 enum State {
     Handshake(Pin<Box<dyn Future<Output = io::Result<BoxStream>> + Send>>),
     Ready(BoxStream),
-    /// The handshake has failed.
     Failed,
 }
 
@@ -92,7 +90,7 @@ impl Accepting {
     }
 }
 
-/// The handshake has verified `chain`, unless it is empty.
+/// Authorises the client after the handshake. `chain` is either empty or already verified.
 async fn check(
     tls: &Tls,
     callers: Callers,

@@ -10,14 +10,14 @@ pub(super) fn ring() -> CryptoProvider {
     rustls::crypto::ring::default_provider()
 }
 
-/// Returns a provider with only the permitted suites. rustls offers no version that lacks a suite.
+/// Returns a provider with only the permitted cipher suites. Removing all suites of a TLS version disables it.
 pub(super) fn provider(options: &TlsOptions) -> Result<CryptoProvider, TlsError> {
     let mut provider = ring();
     let listed = &options.cipher_suites;
     let known: Vec<_> = provider.cipher_suites.iter().map(name).collect();
     if !listed.is_empty() && !known.iter().any(|name| is_listed(listed, name)) {
         let reason =
-            format!("the cipher suites are {} (expected one of {})", listed.join(", "), known.join(", "));
+            format!("none of the cipher suites {} is supported (expected one of {})", listed.join(", "), known.join(", "));
         return Err(TlsError::Options { reason });
     }
     let versions =

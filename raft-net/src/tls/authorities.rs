@@ -42,7 +42,7 @@ pub(super) struct Authorities {
     pub(super) certificates: Vec<Certificate>,
     /// The CA names sent to a client, so that it can choose its certificate.
     pub(super) subjects: Vec<DistinguishedName>,
-    /// The errors of the certificates that could not be decoded and were skipped.
+    /// Decoding errors for the skipped certificates.
     undecodable: Vec<Flaw>,
 }
 
@@ -93,7 +93,7 @@ impl Authorities {
         Err(first_flaw.unwrap_or_else(|| self.why_no_path(own, &search.named_issuers(), purpose, now)))
     }
 
-    /// Prefers to report an invalid issuer, because that problem remains whichever CAs are trusted.
+    /// Explains why no path was found. An invalid issuer is reported first, since trusting another CA would not fix it.
     fn why_no_path(
         &self,
         own: &Certificate,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::reverse_names::reverse_names;
 use super::rules::refused;
 
-/// A check slower than this is cached, because it can outlast the handshake timeout, as when a DNS server is down.
+/// Threshold for caching a check. A slow check (say, with a DNS server down) could otherwise time out every handshake.
 const SLOW: Duration = Duration::from_secs(1);
 
 /// How long a slow, successful check stays cached.
@@ -22,13 +22,13 @@ const VALID_FOR: Duration = Duration::from_mins(1);
 /// The expiry of each cached check, by source address and certificate hosts.
 type Passed = BTreeMap<(IpAddr, Vec<String>), Instant>;
 
-/// Clones share the results of slow checks.
+/// The source address check. Clones share a cache of slow, successful checks.
 #[derive(Clone, Default)]
 pub(super) struct AddressCheck(Arc<Mutex<Passed>>);
 
 impl AddressCheck {
-    /// Refuses a caller whose certificate names only other machines. The lookups continue if the connection ends, so
-    /// that the next connection finds their result.
+    /// Rejects the client if its certificate lists hosts and none matches `source`. DNS lookups keep running if the
+    /// connection closes, so the next connection can use the cached result.
     pub(super) async fn require(self, hosts: Vec<String>, source: IpAddr) -> io::Result<()> {
         if hosts.is_empty() || hosts.contains(&source.to_string()) {
             return Ok(());
@@ -55,8 +55,7 @@ impl AddressCheck {
     }
 }
 
-/// As in etcd, a host matches if it resolves to the caller's address, or if it covers a name that a reverse lookup
-/// of this address returns.
+/// As in etcd, a host is accepted if it resolves to `source` or matches one of its reverse DNS names.
 async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
     for host in hosts.iter().filter(|host| !host.starts_with("*.")) {
         let found = lookup_host((host.as_str(), 0)).await;
@@ -65,7 +64,7 @@ async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
         }
     }
     let is_covered = |name: &String| hosts.iter().any(|host| covers(host, name));
-    // The system resolver comes first, because it can have other sources than files and DNS.
+    // Try the system resolver first, because it may use sources other than files and DNS.
     let mut names = Vec::from_iter(spawn_blocking(move || dns_lookup::lookup_addr(&source)).await?);
     if names.first().is_some_and(|first| !is_covered(first)) {
         names.extend(spawn_blocking(move || reverse_names(source)).await?);
@@ -73,7 +72,7 @@ async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
     if names.iter().any(is_covered) {
         return Ok(());
     }
-    // DNS servers vary the order, which would defeat the log's duplicate suppression.
+    // Sort the names: DNS servers vary the order, which would defeat duplicate suppression in the log.
     names.sort();
     names.dedup();
     Err(refused(format!(
@@ -82,7 +81,7 @@ async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
     )))
 }
 
-/// Whether a host of a certificate covers a DNS name. As in etcd, a wildcard stands for any number of labels.
+/// Whether the certificate's `host` matches a DNS name. As in etcd, a wildcard matches any number of labels.
 fn covers(host: &str, name: &str) -> bool {
     let (host, name) = (host.to_ascii_lowercase(), name.trim_end_matches('.').to_ascii_lowercase());
     match host.strip_prefix('*') {

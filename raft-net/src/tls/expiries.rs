@@ -25,15 +25,15 @@ impl Tls {
     /// Returns the expiry times of the local certificates, their intermediates, and the CAs in the CA file. The list
     /// reflects reloaded files.
     ///
-    /// An issuer is omitted if the same file contains its renewal, with the same subject and key. An expired CA is listed
-    /// only if a local certificate chains to it and to no valid CA, or if the file has no valid CA.
+    /// An issuer is omitted if its file also contains a renewed certificate with the same subject and key. Expired CAs
+    /// are omitted too, unless the file has no valid CA or they are the only CAs that a local certificate chains to.
     pub fn expiries(&self) -> Vec<Expiry> {
         let current = self.current();
         let authorities = current.authorities().unwrap_or_default();
         let owns = [current.own(), current.dialling()].into_iter().flatten();
         let files: Vec<_> =
             owns.filter_map(|own| Some((own.path.clone(), own.chain().ok()?.to_vec()))).collect();
-        // Check signatures outside the lock, which handshakes need.
+        // Release the lock before checking signatures, to avoid blocking handshakes.
         drop(current);
 
         let trusted = &authorities.certificates;
@@ -41,7 +41,7 @@ impl Tls {
         let mut chains = Vec::new();
         for (path, sent) in &files {
             let chain = with_issuers(sent);
-            // The first certificate is the one that the other end verifies, whatever follows it.
+            // Always list the leaf: peers verify it even if a renewed certificate follows it in the file.
             add(&mut expiries, path, chain[0]);
             for issuer in &chain[1..] {
                 if !is_renewed(issuer, sent) && !is_copy_of_root(issuer, trusted) {
@@ -98,7 +98,7 @@ fn is_renewed(certificate: &Certificate, file: &[Certificate]) -> bool {
     file.iter().any(|other| other.has_subject_and_key_of(certificate) && other.end() > certificate.end())
 }
 
-/// A peer uses the root from its own CA file, and ignores a copy sent in the handshake.
+/// Whether `sent` duplicates a trusted root. Its expiry is then irrelevant, since peers use their own copy.
 fn is_copy_of_root(sent: &Certificate, trusted: &[Certificate]) -> bool {
     sent.names_as_issuer(sent) && trusted.iter().any(|root| root.has_subject_and_key_of(sent))
 }

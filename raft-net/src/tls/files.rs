@@ -74,7 +74,7 @@ pub enum TlsError {
         /// Why rustls rejects the certificate.
         reason: String,
     },
-    /// A certificate in the file is invalid, or has a kind that is not supported.
+    /// A certificate in the file is invalid or unsupported.
     #[error("{}: {reason}", path.display())]
     #[non_exhaustive]
     Certificate {
@@ -101,7 +101,7 @@ impl TlsError {
 #[derive(Debug)]
 pub struct Tls {
     pub(super) options: TlsOptions,
-    /// Keeps `Tls` `UnwindSafe`, as released. This is sound because the provider is immutable.
+    /// Wrapped so that `Tls` stays `UnwindSafe`, as in earlier releases. This is sound because the provider is immutable.
     provider: AssertUnwindSafe<Arc<CryptoProvider>>,
     current: Mutex<Current>,
 }
@@ -143,7 +143,7 @@ impl Tls {
         Ok(Self { options, provider: AssertUnwindSafe(provider), current: Mutex::new(current) })
     }
 
-    /// Whether a CA of `other` is among this value's CAs, or names one of them as its issuer.
+    /// Whether any of `other`'s CAs is trusted by `self`, or names a CA trusted by `self` as its issuer.
     pub fn trusts_authority_of(&self, other: &Self) -> bool {
         let [ours, theirs] = [self, other].map(|tls| tls.current().authorities().unwrap_or_default());
         theirs.certificates.iter().any(|their| {
@@ -173,7 +173,7 @@ impl Tls {
         chains.map(|chain| chain[0].end()).min()
     }
 
-    /// The configuration of one outgoing connection. It resumes no session, so that it verifies the server again.
+    /// The config for one outgoing connection. Session resumption is disabled, so the server is always verified.
     pub(super) fn for_connecting(&self) -> (ClientConfig, Arc<Verifier>) {
         let current = self.current();
         let verifier = Arc::new(Verifier::new(current.of_servers(&self.options), &self.options));
@@ -204,7 +204,7 @@ impl Tls {
             .with_client_cert_verifier(verifier.clone())
             .with_cert_resolver(current.own().expect("a listener has a certificate").resolver.clone());
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        // A resumed session skips the verification, so it would outlast its certificate and its CA.
+        // Disable resumption: a resumed session skips verification, so it could outlive its certificate or CA.
         (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
         (config.into(), verifier)
     }

@@ -66,7 +66,7 @@ pub(super) enum Reason {
         "is signed with {0} (expected SHA-256, SHA-384, SHA-512 or Ed25519): reissue it with openssl x509 -req -sha256"
     )]
     Algorithm(String),
-    #[error("has X.509 version 1, or is the CA certificate itself: issue a new certificate with kvctl cert")]
+    #[error("uses X.509 version 1, or is the CA certificate itself: issue a new certificate with kvctl cert")]
     Simple,
     #[error("is not valid for name {expected:?} (it has {found:?}): {}", remedy_for(expected))]
     Host { expected: String, found: Vec<String> },

@@ -58,7 +58,7 @@ fn check_file(bytes: &[u8]) -> bool {
     revoked.is_some() || count > 0
 }
 
-/// The first certificate is trusted. The other end sends the rest.
+/// Verifies a chain, treating the first certificate as the trusted CA and the rest as sent by the peer.
 fn check_chain(setup: u8, input: &[u8]) -> Option<()> {
     let signed: Vec<_> = input.split(|byte| *byte == b'|').take(10).map(sign).collect::<Option<_>>()?;
     let [(_, trusted), (_, own), ..] = &signed[..] else { return None };
@@ -77,7 +77,7 @@ fn check_chain(setup: u8, input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Whether `path` can continue to the trusted certificate. Checks only rules that need no library.
+/// Test oracle: whether `path` can be extended to the trusted CA. Checks only rules that need no library.
 fn has_path(signed: &[(u8, Certificate)], path: &[usize]) -> bool {
     let ((signer, last), own) = (&signed[path[path.len() - 1]], &signed[1].1);
     signed.iter().enumerate().filter(|(at, _)| !path.contains(at)).any(|(at, (_, issuer))| {
@@ -98,7 +98,7 @@ fn is_current(certificate: &Certificate) -> bool {
     (from..=through).contains(&NOW)
 }
 
-/// Whether the name constraints of `issuer` permit a host of `own`. Has no opinion on malformed names.
+/// Whether `issuer`'s name constraints permit `host`, one of the hosts in `own`. Malformed names always pass.
 fn permits(issuer: &Certificate, own: &Certificate, host: &str) -> bool {
     let Some([permitted, excluded]) = issuer.constrained_names() else { return true };
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphabetic());
@@ -155,7 +155,8 @@ fn der(mut input: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A certificate whose names are the digits of the keys. Each extension is the last byte of its id, and its fields.
+/// Builds a certificate, using the key digits as issuer and subject names. Each extension is given as the last byte of
+/// its OID followed by its fields.
 fn certificate(issuer: u8, subject: u8, extensions: &[&[u8]]) -> Vec<u8> {
     let name = |digit| [&b"0{1{0{\x06{U\x04\x03}\x0c{"[..], &[digit], b"}}}}"].concat();
     let extension = |bytes: &&[u8]| [b"0{\x06{U\x1d", &bytes[..1], b"}", &bytes[1..], b"}"].concat();
@@ -169,7 +170,7 @@ fn certificate(issuer: u8, subject: u8, extensions: &[&[u8]]) -> Vec<u8> {
     [&start[..], &name(subject), &[b'$', subject], &list, b"}"].concat()
 }
 
-/// The inputs from which the fuzzer starts. Each is valid.
+/// The fuzzer's seed corpus. Every seed is valid.
 pub fn seeds() -> Vec<Vec<u8>> {
     const AUTHORITY: &[u8] = b"\x13\x01{\xff}\x04{0{\x01{\xff}\x02{\x01}}}";
     const USAGE: &[u8] = b"\x0f\x04{\x03{\x02\x84}}";
@@ -183,7 +184,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     const MAPPINGS: &[u8] = b"\x21\x04{0{0{\x06{*\x03\x04}\x06{*\x03\x05}}}}";
     const EXPLICIT_POLICY: &[u8] = b"\x24\x04{0{\x80{\0}\x81{\x01}}}";
     const UNUSUAL_POLICY: &[u8] = b"\x20\x04{0{0{\x06{\x88\x37\x01}}}}";
-    // The extensions of the CA, the other end and the intermediate. certval decides all but the first chain.
+    // Each row lists the CA, leaf and intermediate extensions. All chains but the first exercise certval.
     let chains: [[&[&[u8]]; 3]; 8] = [
         [&[AUTHORITY, USAGE], &[NAMES, PURPOSES], &[AUTHORITY, TREES]],
         [&[AUTHORITY, TREES], &[NAMES, AUTHORITY], &[AUTHORITY, USAGE]],

@@ -14,7 +14,7 @@ pub(super) fn is_valid_for(certificate: &Certificate, host: &str) -> bool {
     }
 }
 
-/// A wildcard stands for exactly one label. It never stands for [`NODE_NAME`], which marks the certificate of a node.
+/// A wildcard matches exactly one label. It never matches [`NODE_NAME`], which identifies node certificates.
 fn matches(listed: &str, host: &str) -> bool {
     let host = host.strip_suffix('.').unwrap_or(host);
     match (listed.strip_prefix("*."), host.split_once('.')) {

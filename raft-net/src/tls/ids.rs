@@ -24,7 +24,7 @@ const LONG_TAG: u8 = 0x1f;
 /// The first byte of each stand-in. It means `0.39`, which is not assigned.
 const STAND_IN: u8 = 39;
 
-/// The libraries decode no OID that is nested more deeply.
+/// Nesting limit. The libraries never decode OIDs beyond this depth.
 const MAX_DEPTH: usize = 16;
 
 /// The part of a certificate that contains an element.
@@ -56,7 +56,7 @@ impl Decodable {
         self.originals.get(id).map_or(id, String::as_str)
     }
 
-    /// Returns `None` unless `der` is a series of elements.
+    /// Copies a series of DER elements, substituting stand-ins. Returns `None` if `der` is malformed.
     fn elements(&mut self, der: &[u8], place: Place, depth: usize) -> Option<Vec<u8>> {
         let mut reader = SliceReader::new(der).ok()?;
         let mut copy = Vec::with_capacity(der.len());
@@ -94,7 +94,7 @@ impl Decodable {
 
 /// Returns `None` if `id` needs no stand-in, or is malformed.
 fn stand_in(id: &[u8]) -> Option<Vec<u8>> {
-    // Enforces invariant `stand-ins keep equality`: an original that looks like a stand-in also gets one.
+    // Also replace OIDs that look like stand-ins, to uphold invariant `stand-ins keep equality`.
     let is_usual = ObjectIdentifier::from_bytes(id).is_ok() && id.first() != Some(&STAND_IN);
     let is_complete = id.last().is_some_and(|last| *last < 0x80);
     let is_padded = numbers(id).any(|number| number[0] == 0x80);

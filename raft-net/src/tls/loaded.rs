@@ -91,7 +91,7 @@ impl LocalCert {
             return Err(TlsError::Identity { path, source: rustls::Error::General(reason.to_owned()) });
         };
         let (chain, certified) = (Certificate::parse_all(&sent), CertifiedKey::new(sent, key));
-        // rustls compares the keys only for the certificates that webpki accepts.
+        // Compare the keys here, because rustls can only do so for certificates that webpki accepts.
         let matches = match first {
             Some(first) if certified.key.public_key().is_none_or(|public| public == first.public_key) => {
                 Ok(())

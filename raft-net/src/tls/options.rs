@@ -22,15 +22,15 @@ pub struct TlsOptions {
     pub allowed_common_names: Vec<String>,
     /// If not empty, the other end's certificate must be valid for one of these hosts.
     pub allowed_hosts: Vec<String>,
-    /// Whether a caller whose certificate names hosts must connect from one of them.
+    /// Whether a client must connect from one of the hosts listed in its certificate, if it lists any.
     pub checks_caller_address: bool,
-    /// Whether to accept a trusted CA certificate as the other end's own, and X.509 version 1 client certificates.
+    /// Whether to accept X.509 version 1 client certificates, and trusted CA certificates used as leaf certificates.
     pub accepts_simple_certificates: bool,
     /// The oldest permitted version.
     pub min_version: Option<TlsVersion>,
     /// The newest permitted version.
     pub max_version: Option<TlsVersion>,
-    /// If not empty, the IANA names of the permitted cipher suites of TLS 1.2.
+    /// The IANA names of the permitted TLS 1.2 cipher suites. An empty list permits all.
     pub cipher_suites: Vec<String>,
 }
 

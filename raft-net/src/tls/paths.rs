@@ -37,7 +37,7 @@ pub fn unusual_paths() -> u64 {
 
 impl<'a> SignedPath<'a> {
     pub(super) fn validate(&self, now: UnixTime) -> Result<(), Flaw> {
-        // webpki ignores these extensions unless they are critical.
+        // webpki ignores non-critical policy extensions, so paths that use them also go through certval.
         let has_policy_rules =
             self.sent().any(|sent| sent.has_extension(ID_CE_POLICY_CONSTRAINTS) || sent.maps_any_policy());
         let validated = match self.with_webpki(now) {
@@ -68,7 +68,7 @@ impl<'a> SignedPath<'a> {
     fn with_webpki(&self, now: UnixTime) -> Result<(), Error> {
         let anchors = [webpki::anchor_from_trusted_cert(&self.authority.der)?];
         let others: Vec<_> = self.intermediates.iter().map(|certificate| certificate.der.clone()).collect();
-        // webpki can build another path from the same certificates, whose issuers `Authorities` has not checked.
+        // Pin webpki to this path. It could otherwise build a different one that `Authorities` has not checked.
         let require_this_path = |path: &VerifiedPath<'_>| {
             let is_same = path.intermediate_certificates().map(webpki::Cert::der).eq(others.iter().cloned());
             if is_same { Ok(()) } else { Err(Error::UnknownIssuer) }
@@ -84,7 +84,7 @@ impl<'a> SignedPath<'a> {
             return Err(Reason::NameConstraint);
         }
         UNUSUAL_PATHS.fetch_add(1, Ordering::Relaxed);
-        // certval logs every failure, which would let a client flood the log.
+        // Silence certval: it logs every failure, which would let a client flood the log.
         with_default(&Dispatch::none(), || self.run_certval(now)).map_err(|error| match error {
             certval::Error::PathValidation(PathValidationStatus::NameConstraintsViolation) => {
                 Reason::NameConstraint
@@ -126,7 +126,7 @@ impl<'a> SignedPath<'a> {
         steps.iter().try_for_each(|step| step(&environment, &settings, &path, &mut results))
     }
 
-    /// Whether name constraints apply. etcd compares them only with alternative names, which X.509 version 1 lacks.
+    /// Whether name constraints apply. etcd checks them only against SANs, which X.509 version 1 does not have.
     fn has_names(&self) -> bool {
         self.own.is_version_3() || self.sent().any(|sent| sent.has_extension(ID_CE_SUBJECT_ALT_NAME))
     }
@@ -136,14 +136,14 @@ impl<'a> SignedPath<'a> {
         let Some([_permitted, excluded]) = issuer.constrained_names() else {
             return issuer.has_extension(ID_CE_NAME_CONSTRAINTS);
         };
-        // certval checks no name of a certificate if it cannot decode one of them.
+        // certval skips all of a certificate's names if any of them is undecodable.
         let hides_names = self.sent().any(|sent| sent.has_undecodable_name);
         self.has_names() && (hides_names || excluded.iter().any(|name| may_miss_exclusion(name, self.own)))
     }
 }
 
-/// certval misses three kinds of exclusion: names under an empty name or one with a leading or trailing dot, hosts
-/// covered by a wildcard in `own`, and subdomains in email addresses and URIs.
+/// Whether certval might fail to enforce `excluded`. It mishandles excluded DNS names that are empty or start or end with
+/// a dot, excluded hosts that match a wildcard in `own`, and subdomains in email addresses and URIs.
 fn may_miss_exclusion(excluded: &GeneralName, own: &Certificate) -> bool {
     match excluded {
         GeneralName::DnsName(name) => {

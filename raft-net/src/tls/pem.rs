@@ -16,8 +16,8 @@ const OTHER_FORMS: [&str; 3] = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS
 /// Returns the sections of a PEM file, each with its markers on lines of their own.
 ///
 /// # Errors
-/// The file cannot be read, or a section is corrupt or has another form. The error never quotes the file,
-/// which may contain a private key.
+/// The file is unreadable, or a section is malformed or in an unsupported format. The error never quotes the file, which
+/// may contain a private key.
 pub fn read_pem(path: &Path) -> io::Result<String> {
     sections(&fs::read(path)?).map_err(|reason| io::Error::new(io::ErrorKind::InvalidData, reason))
 }
@@ -36,8 +36,8 @@ pub(super) fn sections(file: &[u8]) -> Result<String, String> {
     let (mut clean, mut open) = (String::new(), None);
     for (line, number) in text.lines().zip(1..) {
         let damaged = |what| format!("line {number}: a section {what}: copy the whole section again");
-        // Between the sections, a marker after other text is part of a comment. If only a BEGIN line is corrupt
-        // in this way, its END line is refused.
+        // Outside a section, treat a line that does not start with a marker as a comment. If this skips a garbled BEGIN
+        // line, the unmatched END line still causes an error.
         let starts_with_marker = |part: &str| part.trim_start().starts_with(DASHES);
         let parts = line.split('\r').skip_while(|part| open.is_none() && !starts_with_marker(part));
         for piece in parts.flat_map(pieces).collect::<Vec<_>>() {
@@ -66,8 +66,7 @@ pub(super) fn sections(file: &[u8]) -> Result<String, String> {
     }
 }
 
-/// Splits a line into its markers and the text between them. Leaves out a comment, because people disable a
-/// certificate with `#` at the start of its lines.
+/// Splits a line into markers and the text between them. Skips `#` comments, which people use to disable a certificate.
 fn pieces(mut line: &str) -> Vec<&str> {
     let mut pieces = Vec::new();
     loop {

@@ -12,7 +12,7 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 
 const DNS_PORT: u16 = 53;
 
-/// The names in `/etc/hosts`, or else those of the first name server that answers.
+/// Looks up `address` in `/etc/hosts`, falling back to the first name server that responds.
 pub(super) fn reverse_names(address: IpAddr) -> Vec<String> {
     let listed = names_in(&fs::read_to_string("/etc/hosts").unwrap_or_default(), address);
     if !listed.is_empty() {
@@ -36,7 +36,7 @@ fn names_in(hosts: &str, address: IpAddr) -> Vec<String> {
 }
 
 fn ask(server: SocketAddr, address: IpAddr, limit: Duration) -> io::Result<Vec<String>> {
-    // The keys of the hasher are random, so another machine cannot predict the id.
+    // `RandomState` is randomly seeded, which makes the query id unpredictable.
     let (id, name) = (RandomState::new().hash_one(address) as u16, pointer_name(address));
     let mut query = Packet::new_query(id);
     query.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -63,7 +63,7 @@ fn ask(server: SocketAddr, address: IpAddr, limit: Duration) -> io::Result<Vec<S
     Ok(names.collect())
 }
 
-/// `[RFC 1035 §3.5]`, `[RFC 3596 §2.5]`
+/// The PTR query name for `address`. `[RFC 1035 §3.5]`, `[RFC 3596 §2.5]`
 fn pointer_name(address: IpAddr) -> String {
     match address {
         IpAddr::V4(v4) => format!("{}.in-addr.arpa", Ipv4Addr::from(v4.to_bits().swap_bytes())),

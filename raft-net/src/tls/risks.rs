@@ -27,13 +27,13 @@ impl Tls {
     }
 }
 
-/// A self-signed certificate acts as a CA only where an operator has put it in a CA file.
+/// Warns if `own` can issue certificates. Self-signed ones are exempt: they act as CAs only if added to a CA file.
 fn signs_others(own: &LocalCert) -> Option<String> {
     let first = own.chain().ok()?.first()?;
     let is_issuer = first.is_authority() && first.has_key_usage_of_issuer() && !first.names_as_issuer(first);
     is_issuer.then(|| {
         format!(
-            "{}: the certificate {:?} has CA:TRUE, so its key can sign certificates with any name, including root: \
+            "{}: the certificate {:?} has CA:TRUE, so its key can sign certificates with any name, including the root user's: \
              reissue it with basicConstraints=CA:FALSE",
             own.path.display(),
             first.subject()

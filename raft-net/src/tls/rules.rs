@@ -7,7 +7,7 @@ use super::hosts::is_valid_for;
 use super::x509::Certificate;
 use super::{NODE_NAME, Servers, Tls, TlsOptions};
 
-/// Refuses a revoked certificate, and one without an allowed name.
+/// Rejects the chain if any certificate is revoked or the leaf's name is not allowed.
 pub(super) fn require_allowed(tls: &Tls, chain: &[Certificate]) -> io::Result<()> {
     for certificate in chain {
         let serial = certificate.serial();

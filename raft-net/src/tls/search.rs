@@ -22,10 +22,10 @@ pub(super) struct SignedPath<'a> {
     pub(super) authority: &'a Certificate,
 }
 
-/// Yields each path. Tries later expiry times first, so a renewed certificate usually ends the search.
+/// An iterator over signed paths. Tries the latest-expiring certificates first, so renewals are found early.
 pub(super) struct Search<'a> {
     own: &'a Certificate,
-    /// The sent certificates that can be on a path.
+    /// The received certificates that could be intermediates.
     candidates: Vec<&'a Certificate>,
     /// Partial paths, each from a CA downwards. Only the last signature of each is still unverified.
     pending: Vec<Vec<&'a Certificate>>,
@@ -98,7 +98,7 @@ impl<'a> Iterator for Search<'a> {
     }
 }
 
-/// The received certificates that are reachable by issuer name. The rest of a large bundle costs no signature checks.
+/// The received certificates reachable from the leaf by issuer name. Filtering saves signature checks on large bundles.
 fn candidates(chain: &[Certificate]) -> Vec<&Certificate> {
     let mut unused: Vec<_> = chain[1..].iter().collect();
     let mut level = vec![&chain[0]];

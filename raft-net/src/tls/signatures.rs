@@ -38,7 +38,7 @@ pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::ne
     }
 });
 
-/// The form in which rustls identifies an algorithm.
+/// Encodes an algorithm identifier as rustls expects it.
 fn id_of(algorithm: &AlgorithmIdentifierOwned) -> der::Result<Vec<u8>> {
     let mut buffer = vec![0; usize::try_from(algorithm.value_len()?)?];
     algorithm.encode_value(&mut der::SliceWriter::new(&mut buffer))?;

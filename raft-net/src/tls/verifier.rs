@@ -66,7 +66,7 @@ impl Verifier {
         io::Error::new(error.kind(), text)
     }
 
-    /// `host` is the name that a server must have, or `None` for a caller. `chain` is not empty.
+    /// Verifies a non-empty `chain`. `host` is the expected server name, or `None` when verifying a client.
     pub(super) fn check(&self, chain: &[Certificate], host: Option<&str>, now: UnixTime) -> Result<(), Flaw> {
         let Some(authorities) = &self.authorities else { return Ok(()) };
         let own = &chain[0];
@@ -98,7 +98,7 @@ impl Verifier {
     }
 }
 
-/// Checks that the other end has the key of its certificate. In TLS 1.2, a scheme does not fix the curve.
+/// Verifies the handshake signature. Any curve is allowed, because TLS 1.2 signature schemes do not specify one.
 fn verify_tls12(
     message: &[u8],
     der: &CertificateDer<'_>,
@@ -142,7 +142,7 @@ impl ClientCertVerifier for Verifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        // A listener treats any certificate accepted here as the client's identity.
+        // Without a CA, reject the certificate, or the listener would trust it as the client's identity.
         if self.authorities.is_none() {
             return Err(CertificateError::UnknownIssuer.into());
         }
