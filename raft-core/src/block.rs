@@ -40,7 +40,7 @@ pub const ROW_BYTES: usize = 12;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// A command of the application.
+    /// An application command.
     Normal = 0,
     /// The empty entry that a leader appends at the start of its term. Committing this entry also commits the
     /// entries of earlier terms before it. `[Raft §8]`
@@ -48,8 +48,8 @@ pub enum EntryKind {
     /// A [`Configuration`](crate::Configuration). A configuration is in effect as soon as it is appended.
     /// `[Raft §6]`
     Configuration = 2,
-    /// An empty entry at which each member takes a snapshot. A leader appends it before it sends a snapshot,
-    /// if its newest one is outdated. The entry does not change the state of the application.
+    /// An empty entry at which every member takes a snapshot. A leader appends it when a peer needs a snapshot and the
+    /// newest snapshot is outdated. It does not change the application state.
     SnapshotRequest = 3,
 }
 
@@ -78,7 +78,7 @@ pub struct TermRun {
 /// The term runs of a block. Nearly every block has only one run.
 pub type TermRuns = SmallVec<[TermRun; 1]>;
 
-/// A list of blocks whose entries follow each other without a gap. The list nearly always has one block.
+/// A list of contiguous blocks, nearly always of length 1.
 pub type Blocks = SmallVec<[Block; 2]>;
 
 /// A contiguous range of log entries. The module documentation describes the layout and the invariant. Clones
@@ -109,7 +109,7 @@ pub struct EntryRef<'a> {
     pub payload: &'a [u8],
 }
 
-/// The data is not a valid block, or its payload is damaged.
+/// The data is not a valid block, or its payload is corrupt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BlockError {
@@ -128,9 +128,9 @@ pub enum BlockError {
     Shape {
         /// The index of the first entry of the block.
         first: LogIndex,
-        /// The number of entries that the header states.
+        /// The entry count in the header.
         entries: u32,
-        /// The number of term runs that the header states.
+        /// The term run count in the header.
         runs: u32,
     },
     /// A term run is out of order, or starts outside the block.
@@ -143,7 +143,7 @@ pub enum BlockError {
         /// The term of the run.
         term: Term,
     },
-    /// The table or the payload does not have the length that the header states.
+    /// The length of the table or payload does not match the header.
     #[error("block at index {first}: {part} is {found} bytes (expected {expected})")]
     Length {
         /// The index of the first entry of the block.
@@ -160,15 +160,15 @@ pub enum BlockError {
     Row {
         /// The index of the entry.
         index: LogIndex,
-        /// The byte that determines the kind of the entry.
+        /// The entry's kind byte.
         kind: u8,
     },
-    /// The payload of an entry is damaged.
+    /// An entry's payload is corrupt.
     #[error("block entry {id}: payload crc is {found:#010x} (expected {expected:#010x})")]
     PayloadChecksum {
-        /// The term and index of the damaged entry.
+        /// The term and index of the corrupt entry.
         id: EntryId,
-        /// The checksum of the damaged payload.
+        /// The checksum computed from the payload.
         found: u32,
         /// The checksum in the table.
         expected: u32,
@@ -187,8 +187,8 @@ impl Block {
     /// payload.
     ///
     /// # Errors
-    /// [`BlockError`] names the invalid part. If a peer has sent the block, close the connection. If the
-    /// block comes from a disk, treat it as damaged.
+    /// [`BlockError`] identifies the invalid part. If the block came from a peer, close the connection. If it came from
+    /// disk, treat it as corrupt.
     pub fn from_parts(header: BlockHeader, table: Bytes, payload: Bytes) -> Result<Self, BlockError> {
         header.check()?;
         let first = header.first;
@@ -273,7 +273,7 @@ impl Block {
         }
     }
 
-    /// Returns the entries in the order of the index.
+    /// Returns the entries in index order.
     #[must_use]
     pub fn entries(&self) -> Entries<'_> {
         Entries { block: self, row: 0, run: 0, offset: 0 }
@@ -321,7 +321,7 @@ impl Block {
         Self::new(runs, table, payload)
     }
 
-    /// Returns the entries from `from` on, like [`slice`](Self::slice).
+    /// Returns the entries starting at index `from`, like [`slice`](Self::slice).
     pub(crate) fn into_tail(self, from: LogIndex) -> Self {
         if from == self.first_index() { self } else { self.slice(from, self.last_index()) }
     }
@@ -329,7 +329,7 @@ impl Block {
     /// Compares the payload of each entry with its checksum, which was calculated when the entry was created.
     ///
     /// # Errors
-    /// [`BlockError::PayloadChecksum`] names the first damaged entry.
+    /// [`BlockError::PayloadChecksum`] identifies the first corrupt entry.
     pub fn verify(&self) -> Result<(), BlockError> {
         for entry in self.entries() {
             let found = crc32fast::hash(entry.payload);

@@ -1,11 +1,11 @@
-//! Carries out the effects of [`Raft`], with implementations of the traits for the log, the snapshots, the
-//! network and the state machine. Production, simulation and tests use the same driver.
+//! Executes the effects of [`Raft`] against the log store, snapshot store, transport and state machine. Production,
+//! simulation and tests use the same driver.
 //!
-//! The caller (the module `node` or the simulator) passes a batch of events and proposals to the driver,
-//! calls [`Driver::flush`], and collects the [`Outcome`]s. Raft's safety needs only two things from the
-//! driver: it passes writes to the log in order, and it passes the events of the stores to `Raft` unchanged.
+//! The caller (the `node` module or the simulator) passes a batch of events and proposals to the driver, calls
+//! [`Driver::flush`], and collects the [`Outcome`]s. Raft's safety requires only two things of the driver: it must submit
+//! log writes in order, and forward store events to `Raft` unchanged.
 //!
-//! Invariant (no-waiting): no method blocks. Long work runs in the stores, or in a [`StateJob`].
+//! Invariant (no-waiting): no method blocks. Slow operations run in the stores or in a [`StateJob`].
 
 mod applier;
 mod background;
@@ -49,27 +49,26 @@ pub use state_job::{StateJob as RestoreJob, StateJobDone as Restored};
 
 /// Determines when a node takes snapshots.
 ///
-/// A snapshot is due when the entries applied since the newest snapshot reach a size limit. The limit is
-/// `every_bytes`, or the size of the newest snapshot if that is larger. So a large state that does not grow
-/// needs about one byte of snapshots for each byte of entries. `[Ongaro §5.1.2]`
+/// A snapshot is due when the entries applied since the newest snapshot reach a size limit: `every_bytes` or the size of
+/// that snapshot, whichever is larger. For a large state of constant size, the node therefore writes about one snapshot
+/// byte per log byte. `[Ongaro §5.1.2]`
 ///
-/// A snapshot is also due when the log store has written twice the limit to disk since the newest snapshot.
-/// This rule matters for small writes, because each write takes a whole page of the disk.
+/// A snapshot is also due when the log store has written twice the limit to disk since the newest snapshot. This matters
+/// for small writes, because each one occupies a whole disk page.
 ///
-/// A snapshot is *outdated* after a sixteenth of the limit. If a member needs a snapshot and the newest one is
-/// outdated, the leader normally asks all members for a new one, see [`EntryKind::SnapshotRequest`].
+/// A snapshot is *outdated* once the entries applied after it reach 1/16 of the limit. Rather than send an outdated
+/// snapshot, the leader normally asks all members to take a new one (see [`EntryKind::SnapshotRequest`]).
 ///
-/// Members with the same policy take their snapshots at the same log indexes, so their snapshot files are
-/// identical. A new leader can therefore resume sending a file that the previous leader has partly sent. The
-/// indexes can differ after a member has taken an extra snapshot: for [`Driver::trigger_snapshot`], to repair
-/// damage, or because of small writes. They also differ if a member is still writing a snapshot when the next one
-/// is due. They are equal again after the next request of a leader.
+/// Members with the same policy take their snapshots at the same log indexes, so their snapshot files are identical and a
+/// new leader can resume a transfer that the previous leader started. The indexes can diverge when a member takes an
+/// extra snapshot (for [`Driver::trigger_snapshot`], to repair corruption, or because of small writes), or is still
+/// writing a snapshot when the next one is due. The leader's next snapshot request realigns them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
     /// The minimum number of bytes of entries to apply before the next snapshot is due.
     pub every_bytes: usize,
-    /// The index of a snapshot's last entry is a multiple of this number, unless the snapshot is taken on
-    /// request or to repair damage. The number must be at least 1.
+    /// Snapshots are taken at log indexes that are multiples of this number, unless they are taken on request or to
+    /// repair corruption. Must be at least 1.
     pub alignment: u64,
 }
 
@@ -104,16 +103,16 @@ pub struct Parts<L, T, S, M> {
     pub state_machine: M,
 }
 
-/// An input of the driver.
+/// An input to the driver.
 #[derive(Debug)]
 pub enum Event<M: StateMachine> {
     /// The deadline returned by [`Driver::next_deadline`] has passed.
     Tick,
-    /// An event of the log store.
+    /// An event from the log store.
     Log(LogEvent),
-    /// An event of the snapshot store.
+    /// An event from the snapshot store.
     Snapshot(SnapshotEvent),
-    /// An event of the transport.
+    /// An event from the transport.
     Transport(TransportEvent),
     /// A [`StateJob`] is complete.
     StateJobDone(StateJobDone<M>),
@@ -128,19 +127,19 @@ pub struct Applied<R> {
     pub reply: R,
 }
 
-/// The result of a proposal, a read or a transfer of leadership. Each request gets exactly one result.
+/// The result of a proposal, read or leadership transfer. Each request produces exactly one outcome.
 #[derive(Debug)]
 pub enum Outcome<R> {
     /// The result of a proposal.
     Proposal {
-        /// The number that the caller has passed with the proposal, to identify it.
+        /// The request id that the caller passed with the proposal.
         ticket: Ticket,
         /// The reply of the state machine, or an error.
         result: Result<Applied<R>, ProposeError>,
     },
     /// The result of a read. If the result is `Ok`, the caller can read the state immediately.
     Read {
-        /// The number that the caller has passed with the read, to identify it.
+        /// The request id that the caller passed with the read.
         ticket: Ticket,
         /// The read index, or an error. All entries through the read index are applied.
         result: Result<LogIndex, ReadError>,
@@ -148,9 +147,9 @@ pub enum Outcome<R> {
     /// The result of a request to transfer leadership. `Ok` means that the transfer has started, see
     /// [`Raft::transfer_leadership`].
     Transfer {
-        /// The number that the caller has passed with the request, to identify it.
+        /// The request id that the caller passed with the transfer.
         ticket: Ticket,
-        /// The node that is to become the next leader, or the reason why the transfer did not start.
+        /// The transfer target, or the reason the transfer did not start.
         result: Result<NodeId, TransferError>,
     },
 }
@@ -167,12 +166,11 @@ impl<R> Outcome<R> {
     }
 }
 
-/// The maximum number of reads that have a read index and wait until the entry at that index is applied.
+/// The maximum number of reads waiting for their read index to be applied.
 const MAX_WAITING_READS: usize = 1 << 16;
 
-/// The node repairs damaged log entries or an unreadable snapshot by taking a new snapshot. This is the
-/// minimum time between two attempts, in election timeouts. It is short, because the cluster may have no
-/// leader until the node is repaired.
+/// The minimum interval, in election timeouts, between attempts to repair corrupt log entries or an unreadable snapshot
+/// by taking a new snapshot. It is short because the cluster may have no leader until the node is repaired.
 const REPAIR_PAUSE: u32 = 4;
 
 /// The initial capacity of the buffer that collects the proposals of a batch, in entries and in bytes.
@@ -187,7 +185,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     transport: T,
     snapshots: S,
     applier: Applier<M>,
-    /// The entry before the first one of the recovered log. The state is before this entry only if the node
+    /// The index just before the first entry of the recovered log. The applied index is lower than this only if the node
     /// has lost its snapshot.
     base_at_start: LogIndex,
     proposals: Proposals,
@@ -195,9 +193,9 @@ pub struct Driver<L, T, S, M: StateMachine> {
     gathering: BlockBuilder,
     /// The ticket of each proposal in `gathering`, in the same order.
     tickets: Vec<Ticket>,
-    /// Reads that have a read index and wait until the entry at that index is applied, sorted by the index.
+    /// Reads waiting for their read index to be applied, sorted by that index.
     reads: VecDeque<(LogIndex, Ticket)>,
-    /// The calls of [`read_ahead`](Self::read_ahead) that have no read index yet.
+    /// [`read_ahead`](Self::read_ahead) requests that are still waiting for a read index.
     tickets_ahead: BTreeSet<Ticket>,
     /// Like `reads`, but these wait only until the applier has received the entry.
     reads_ahead: VecDeque<(LogIndex, Ticket)>,
@@ -208,7 +206,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     max_entry_bytes: usize,
     told_configuration: Option<Arc<Configuration>>,
     told_cluster: Option<ClusterId>,
-    /// The last entries of the newest snapshot and of the one before it.
+    /// The last indexes of the two newest snapshots, newest first.
     newest_snapshots: [LogIndex; 2],
     /// Whether reading the newest snapshot failed while the transport was sending it to a peer.
     unreadable: Unreadable,
@@ -221,7 +219,7 @@ pub struct Driver<L, T, S, M: StateMachine> {
     log_is_full: bool,
     /// Whether the application has reported that the disk is low on free space.
     is_low_on_room: bool,
-    /// The last entry and the size in bytes of the leader's snapshot, from a failed transfer until one succeeds.
+    /// The last index and byte size of a snapshot that this node failed to receive. Cleared by a successful transfer.
     missed_snapshot: Option<(LogIndex, u64)>,
     snapshot_failure: Option<StoreError>,
     log_damage: Option<StoreError>,
@@ -242,8 +240,8 @@ where
     S: SnapshotStore,
     M: StateMachine,
 {
-    /// Creates a driver and loads the newest snapshot into the state machine, which may take long. A state
-    /// [on disk](StateMachine::durably_applied) that contains the snapshot is kept, except after a restore from a backup.
+    /// Creates a driver and loads the newest snapshot into the state machine, which can be slow. Loading is skipped if an
+    /// [on-disk](StateMachine::durably_applied) state already covers the snapshot, unless a backup was just restored.
     ///
     /// # Errors
     /// [`StartError`]: the options are invalid, the stores contradict each other, or the snapshot cannot be
@@ -323,7 +321,7 @@ where
         }
     }
 
-    /// Proposes a command, which is the concatenation of `parts`. Its [`Outcome`] has this `ticket`.
+    /// Proposes the concatenation of `parts` as one command. `ticket` identifies the [`Outcome`].
     pub fn propose(&mut self, now: Time, ticket: Ticket, parts: &[&[u8]]) {
         let (found, limit) = (parts.iter().map(|part| part.len()).sum(), self.max_entry_bytes);
         if found > limit {
@@ -337,34 +335,33 @@ where
         }
     }
 
-    /// Requests a linearizable read. Its [`Outcome`] has this `ticket`. `now` must not be earlier than the
-    /// arrival of the read request. With an earlier time, an expired lease could still seem valid.
+    /// Requests a linearizable read. `ticket` identifies the [`Outcome`]. `now` must not be earlier than the request's
+    /// arrival, or an expired lease could appear valid.
     pub fn read(&mut self, now: Time, ticket: Ticket, proof: ReadProof) {
         self.raft.step(now, Input::Read { ticket, proof });
     }
 
-    /// Like [`read`](Self::read) with a quorum, but does not wait until the entries are applied. After the
-    /// [`Outcome`], each entry through the read index is applied or in [`unapplied`](Self::unapplied).
+    /// Like a quorum [`read`](Self::read), but does not wait for entries to be applied. When the [`Outcome`] is reported,
+    /// every entry through the read index is either applied or in [`unapplied`](Self::unapplied).
     pub fn read_ahead(&mut self, now: Time, ticket: Ticket) {
         self.tickets_ahead.insert(ticket);
         self.read(now, ticket, ReadProof::Quorum);
     }
 
-    /// Creates a cluster with this configuration. Its [`Outcome`] has this `ticket`.
+    /// Bootstraps a cluster with this configuration. `ticket` identifies the [`Outcome`].
     pub fn initialize(&mut self, now: Time, ticket: Ticket, configuration: Configuration) {
         self.submit_batch(now);
         let outcome = self.raft.initialize(now, configuration);
         self.proposed(outcome, [ticket]);
     }
 
-    /// Starts a membership change. The [`Outcome`] has this `ticket`, and identifies the first configuration
-    /// entry that the change appends. If that configuration is joint, the leader appends the final one
-    /// automatically.
+    /// Starts a membership change. The [`Outcome`] for `ticket` reports the first configuration entry that the change
+    /// appends. If that configuration is joint, the leader appends the final one automatically.
     pub fn change_members(&mut self, now: Time, ticket: Ticket, changes: Vec<MemberChange>) {
         self.change_members_with(now, ticket, &changes, &ExtraChange::default());
     }
 
-    /// Like [`change_members`](Self::change_members), with a condition and notes.
+    /// Like [`change_members`](Self::change_members), with the additional options in [`ExtraChange`].
     pub fn change_members_with(
         &mut self,
         now: Time,
@@ -377,18 +374,17 @@ where
         self.proposed(outcome, [ticket]);
     }
 
-    /// Transfers leadership to `to`. If `to` is `None`, the leader chooses the voter with the most complete
-    /// log. The [`Outcome`] has this `ticket`.
+    /// Transfers leadership to `to` or, if that is `None`, to the voter with the most up-to-date log. `ticket` identifies
+    /// the [`Outcome`].
     pub fn transfer_leadership(&mut self, now: Time, ticket: Ticket, to: Option<NodeId>) {
         self.submit_batch(now);
         let result = self.raft.transfer_leadership(now, to);
         self.outcomes.push(Outcome::Transfer { ticket, result });
     }
 
-    /// Takes a snapshot if an applied entry is damaged in the log. The log can then remove the entry, and
-    /// peers that lack the entry receive the snapshot. The driver also takes a new snapshot if the transport
-    /// failed to read the current one, or if a peer needs a newer one. If the snapshot fails, the driver tries
-    /// again after `REPAIR_PAUSE`.
+    /// Takes a snapshot if an applied entry is corrupt in the log. The entry can then be compacted away, and peers that
+    /// need it receive the snapshot instead. Also takes a snapshot if the transport failed to read the current one, or if
+    /// a peer needs a newer one. A failed snapshot is retried after `REPAIR_PAUSE`.
     fn repair_by_snapshot(&mut self, now: Time) {
         let is_applied = |hole| hole <= self.applier.applied().index;
         let is_damaged = self.raft.first_hole().is_some_and(is_applied) || self.unreadable.is_set();
@@ -436,9 +432,8 @@ where
         }
         self.submit_batch(now);
         self.applier.grant_budget();
-        // One pass is not always enough. `Raft` hands out only a limited number of unapplied bytes at a time,
-        // so it may return more entries once the driver has applied some. A failed send is reported to
-        // `Raft`, and can also cause new effects.
+        // One pass is not always enough. `Raft` limits the unapplied bytes in flight, so it may return more entries once
+        // the driver has applied some. Reporting a failed send to `Raft` can also cause new effects.
         loop {
             self.report_snapshot_age(now);
             let mut effects = std::mem::take(&mut self.effects);
@@ -464,8 +459,7 @@ where
         }
     }
 
-    /// If this node has lost leadership: the time at which its pending proposals fail with
-    /// [`ProposeError::Unknown`].
+    /// When pending proposals will fail with [`ProposeError::Unknown`], if this node has lost leadership.
     fn proposals_expire_at(&self) -> Option<Time> {
         if self.proposals.is_empty() { None } else { self.raft.outcomes_expire_at() }
     }
@@ -498,12 +492,13 @@ where
         outcomes.append(&mut self.outcomes);
     }
 
-    /// Passes the reply to each applied entry that is no proposal of this node to `sink`, instead of dropping it.
+    /// Registers `sink` to receive the replies that no local proposal is waiting for. By default they are dropped.
     pub fn report_unclaimed(&mut self, sink: Sink<Applied<M::Reply>>) {
         self.observers.unclaimed = Some(sink);
     }
 
-    /// Passes each applied block to `sink`, before the replies to its entries. A snapshot leaves a gap.
+    /// Registers `sink` to receive each applied block before its replies are delivered. Entries skipped by loading a
+    /// snapshot are not reported.
     pub fn report_applied(&mut self, sink: Sink<Block>) {
         self.observers.applied = Some(sink);
     }
@@ -517,14 +512,14 @@ where
         self.proposals_expire_at().map_or(deadline, |at| at.min(deadline))
     }
 
-    /// The state machine. While a [`StateJob`] owns it, the result is its
-    /// [copy for reads](StateMachine::copy_for_reads) or `None`. `None` if it [is lost](Self::state_is_lost).
+    /// The state machine or, while a [`StateJob`] owns it, its [copy for reads](StateMachine::copy_for_reads). Returns
+    /// `None` if neither is available or the state [is lost](Self::state_is_lost).
     pub fn state(&self) -> Option<&M> {
         self.applier.state().filter(|_| !self.state_is_lost())
     }
 
-    /// The committed entries that wait to be applied to [`state`](Self::state), in order. `None` if there is no
-    /// state, or if a snapshot is about to replace it.
+    /// The committed entries waiting to be applied to [`state`](Self::state), in order. `None` if the state is
+    /// unavailable or a snapshot is about to replace it.
     pub fn unapplied(&self) -> Option<impl Iterator<Item = &Block>> {
         self.applier.unapplied().filter(|_| !self.state_is_lost())
     }
@@ -560,19 +555,18 @@ where
         self.snapshot_failure.take()
     }
 
-    /// Returns and clears the most recent error from reading a damaged log entry. The node repairs the entry
-    /// itself, with a copy from another member.
+    /// Returns and clears the most recent error from reading a corrupt log entry. The node repairs the entry
+    /// automatically with a copy from another member.
     pub const fn take_log_damage(&mut self) -> Option<StoreError> {
         self.log_damage.take()
     }
 
-    /// Returns and removes one [`Effect::PeerLostEntries`]: the peer, and one of its lost entries.
+    /// Takes the next [`Effect::PeerLostEntries`] report: the peer's id and the index of an entry that it lost.
     pub fn take_peer_loss(&mut self) -> Option<(NodeId, LogIndex)> {
         self.peer_losses.pop_first()
     }
 
-    /// The reason why the node must stop. Once there is a reason, the driver applies nothing and sends
-    /// nothing.
+    /// Why the node must stop. Once this is set, the driver no longer applies entries or sends messages.
     pub const fn halt(&self) -> Option<&Halt> {
         self.halt.as_ref()
     }

@@ -1,5 +1,4 @@
-//! Defines the errors of starting a node, proposing, reading and transferring leadership, and the reasons for
-//! which a node stops.
+//! Error types for startup, proposals, reads and leadership transfers, and the fatal errors that halt a node.
 
 use crate::membership::configuration::{ChangeError, ConfigurationError};
 use crate::options::OptionsError;
@@ -25,7 +24,7 @@ pub enum StartError {
     SnapshotNotInLog {
         /// The last entry of the snapshot.
         snapshot: EntryId,
-        /// The entry before the first one of the log.
+        /// The entry just before the first log entry.
         base: EntryId,
         /// The last entry of the log.
         last: EntryId,
@@ -37,35 +36,35 @@ pub enum StartError {
     /// before the entries of that term, so the disk must have lost the newest `currentTerm` and `votedFor`.
     #[error(
         "start: the stored term is {current_term}, but entry {entry} has a later term (expected term {} or later): the \
-         term and vote were lost, and another vote could elect two leaders; replace this node by a new one",
+         term and vote were lost, and another vote could elect two leaders; replace this node with a new one",
         entry.term
     )]
     TermLost {
         /// The stored term.
         current_term: Term,
-        /// The last entry of the log, including entries lost to damage. Its term is later than
-        /// `current_term`.
+        /// The last log entry, counting entries lost to corruption. Its term is later than `current_term`.
         entry: EntryId,
     },
-    /// Entries are damaged or missing, and no other node can send them. According to the readable part of the
-    /// log, this node is the only voter.
+    /// Entries are corrupt or missing, and no peer can resend them, because the readable part of the log lists this node
+    /// as the only voter.
     #[error(
         "start: the entry at index {index} is corrupt, or its snapshot is lost. The readable part of the log lists \
          this node as the only voter, so no peer can resend the entry. If voters were added later, replace this node. \
          Otherwise restore the directory as it was when the node stopped, or create a new cluster from an export"
     )]
     DamagedAlone {
-        /// The first entry that is damaged or missing.
+        /// The first corrupt or missing entry.
         index: LogIndex,
     },
-    /// The state [on disk](crate::state_machine::StateMachine::durably_applied) contains an entry that the log has never had.
+    /// The [on-disk](crate::state_machine::StateMachine::durably_applied) state has applied an entry that was never in
+    /// this log.
     #[error(
         "start: the state machine has applied entry {applied}, which is not in the log (last entry: {last}), so they \
          come from different nodes or points in time: start with the log that belongs to this state, or move the state \
          away so that the node rebuilds it from its snapshot, its log and the other members"
     )]
     StateNotInLog {
-        /// The last entry of the state.
+        /// The last entry that the state machine applied.
         applied: EntryId,
         /// The last entry of the log.
         last: EntryId,
@@ -75,7 +74,7 @@ pub enum StartError {
     Restore {
         /// The last entry of the snapshot.
         last: EntryId,
-        /// The error of the state machine.
+        /// The error returned by the state machine.
         #[source]
         source: ApplyError,
     },
@@ -85,7 +84,7 @@ fn term_text(term: Option<Term>) -> String {
     term.map_or_else(|| "no entry".to_owned(), |term| format!("term {term}"))
 }
 
-/// Why a proposal has failed. Each variant states whether the command may have been applied.
+/// Why a proposal failed. Each variant states whether the command may have been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ProposeError {
@@ -93,10 +92,10 @@ pub enum ProposeError {
     /// on the node `to` or on this node.
     #[error("propose: the leader is transferring leadership to node {to}")]
     Transferring {
-        /// The node that is to become the next leader.
+        /// The transfer target.
         to: NodeId,
     },
-    /// The members have not changed, because the requested change is invalid or must be retried later.
+    /// The membership change was rejected, because it is invalid or must be retried later.
     #[error("membership change: {0}")]
     Change(#[source] ChangeError),
     /// The proposal was not applied, because this node is not the leader. Retry on `leader`. If no leader is
@@ -106,11 +105,10 @@ pub enum ProposeError {
         /// The current leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// The proposal was not applied, because too many entries wait to be committed. Retry after a short
-    /// pause.
+    /// The proposal was not applied, because too many entries are uncommitted. Retry after a short delay.
     #[error("propose: busy ({uncommitted} bytes uncommitted, at most {limit})")]
     Busy {
-        /// The number of bytes that wait to be committed.
+        /// The number of uncommitted bytes.
         uncommitted: usize,
         /// The value of [`Options::max_uncommitted_bytes`](crate::Options::max_uncommitted_bytes).
         limit: usize,
@@ -129,19 +127,17 @@ pub enum ProposeError {
     /// The proposal was not applied, because this node is stopping. Retry on another node.
     #[error("propose: the node is stopping")]
     Stopped,
-    /// The proposal was not applied, because the command or the first configuration is too long. Shorten the
-    /// entry, or split the command into smaller ones. Alternatively, increase
-    /// [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) on every node, and the transport's limit
-    /// for messages as well.
-    #[error("propose: an entry of {found} bytes (expected at most {limit})")]
+    /// The proposal was not applied, because the command or initial configuration is too large. Shorten the entry or
+    /// split the command. Alternatively, raise both [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) and the
+    /// transport's message size limit on every node.
+    #[error("propose: the entry is too large ({found} bytes, limit {limit})")]
     TooLarge {
         /// The length of the entry in bytes.
         found: usize,
         /// The maximum length in bytes.
         limit: usize,
     },
-    /// The command needs a later version of the application than the cluster has. Retry when all members run the new
-    /// binary.
+    /// The command requires a newer application version than the cluster is running. Retry once all members are upgraded.
     #[error(
         "propose: the command does not exist in version {version}; the cluster stays at that version until all \
          members are upgraded"
@@ -151,11 +147,11 @@ pub enum ProposeError {
         version: u32,
     },
     /// The proposal contains no entries, so there is nothing to apply.
-    #[error("propose: no entries (expected at least one)")]
+    #[error("propose: the proposal contains no entries")]
     Empty,
     /// The proposal was not applied, because it contains an entry that is not a command. To change the
     /// members, use [`Raft::change_members`](crate::Raft::change_members).
-    #[error("propose: entries that are not commands (expected only EntryKind::Normal)")]
+    #[error("propose: only commands (EntryKind::Normal) can be proposed")]
     NotCommands,
     /// No cluster was created, because the node already belongs to one.
     #[error("initialize: the node already belongs to a cluster ({}; its log ends at entry {last})", cluster_text(*.cluster_id))]
@@ -177,10 +173,10 @@ pub enum ProposeError {
         /// True if the configuration is joint. False if this node is not a voter in the configuration.
         joint: bool,
     },
-    /// The command was not proposed, because replicas would apply it as another command.
+    /// The command was not proposed, because replicas would decode it as a different command.
     #[error(
-        "propose: replicas would decode the command as a different command: look for #[serde(skip)] on a variant \
-         before it, or for members with other types in `problem()`"
+        "propose: replicas would decode the command as a different command: check for #[serde(skip)] on an earlier \
+         variant, and check `problem()` for members that use different types"
     )]
     Misread,
 }
@@ -200,13 +196,13 @@ pub enum ReadError {
         /// The current leader, if this node knows it.
         leader: Option<NodeId>,
     },
-    /// The leader did not confirm that it still leads. Retry.
+    /// The leader did not confirm its leadership. Retry.
     #[error("read: the leader (node {leader}) has not confirmed that it still leads; retry")]
     Unconfirmed {
         /// The leader that this node asked.
         leader: NodeId,
     },
-    /// Too many reads wait for a quorum, or for entries to be applied. Retry after a short pause.
+    /// Too many reads are waiting for a quorum or for entries to be applied. Retry after a short delay.
     #[error("read: busy ({waiting} reads waiting)")]
     Busy {
         /// The number of waiting reads.
@@ -214,14 +210,14 @@ pub enum ReadError {
     },
     /// This node has lost its snapshot, and has no state to read until the leader sends a new snapshot. Retry
     /// on another node.
-    #[error("read: the node has lost its snapshot, and waits for a new one from the leader")]
+    #[error("read: the node has lost its snapshot and is waiting for a new one from the leader")]
     StateLost,
     /// This node is stopping. Retry on another node.
     #[error("read: the node is stopping")]
     Stopped,
 }
 
-/// Why a transfer of leadership did not start. Nothing has changed.
+/// Why a leadership transfer did not start. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferError {
@@ -234,20 +230,20 @@ pub enum TransferError {
     /// The chosen node cannot become the leader, because it is not a voter.
     #[error("transfer: node {to} is not a voter")]
     NotVoter {
-        /// The node that the caller has requested as the next leader.
+        /// The requested transfer target.
         to: NodeId,
     },
-    /// The caller has requested this node as the next leader, but this node already leads.
+    /// The transfer target is this node, which is already the leader.
     #[error("transfer: this node, {id}, is already the leader")]
     LeadsAlready {
         /// The id of this node.
         id: NodeId,
     },
-    /// No other voter could win an election now. Either too few voters have answered recently, or their disks
-    /// are too slow.
+    /// No other voter could win an election now. Either too few voters have responded recently, or their disks are too
+    /// slow.
     #[error("transfer: no other voter can take over now")]
     NoSuccessor,
-    /// Another transfer of leadership is in progress.
+    /// Another leadership transfer is in progress.
     #[error("transfer: a transfer of leadership to node {to} is already under way")]
     InProgress {
         /// The target of the transfer that is in progress.
@@ -259,8 +255,7 @@ pub(crate) fn leader_text(leader: Option<NodeId>) -> String {
     leader.map_or_else(|| "unknown".to_owned(), |id| id.to_string())
 }
 
-/// Why a node must stop. A node that continued could lose committed entries, or its state could differ from
-/// that of the other nodes.
+/// Why a node must stop. Continuing could lose committed entries or make its state diverge from the other nodes.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Halt {
@@ -292,7 +287,7 @@ pub enum Halt {
     /// This node cannot read a committed entry from its own log.
     #[error("the node cannot read its entries from index {from} on: {reason}")]
     LogUnreadable {
-        /// The first entry that the node has requested from the log store.
+        /// The first index requested from the log store.
         from: LogIndex,
         /// The error that the log store returned.
         reason: ReadFailureText,
@@ -304,8 +299,7 @@ pub enum Halt {
     /// its log nor catch up with the leader.
     #[error("snapshot store failed: {0}")]
     SnapshotStoreFailed(#[source] StoreError),
-    /// The state machine has returned too few or too many replies, so the node cannot match replies with
-    /// proposals.
+    /// The state machine returned the wrong number of replies, so they cannot be matched with proposals.
     #[error("state machine returned {found} replies for a batch of {expected} entries that ends at {id}")]
     RepliesMiscounted {
         /// The last entry of the batch.
@@ -315,12 +309,12 @@ pub enum Halt {
         /// The number of entries in the batch.
         expected: usize,
     },
-    /// The state machine has returned an error, so the node cannot apply any further entry.
+    /// The state machine returned an error, so the node cannot apply any more entries.
     #[error("state machine failed at entry {id}: {reason}")]
     StateMachineFailed {
         /// The last entry of the batch.
         id: EntryId,
-        /// The error of the state machine.
+        /// The error returned by the state machine.
         reason: StoreError,
     },
 }

@@ -6,12 +6,11 @@
 //! method destructures its struct with a pattern that lists every field. So a new field causes a compile
 //! error until `mix` hashes the field or explicitly ignores it.
 //!
-//! Invariant (no-clock): the hash contains no times. The hash contains only how each time compares with the
-//! current time, for example whether a deadline has passed.
+//! Invariant (no-clock): timestamps are never hashed, only how they compare with the current time (for example, whether a
+//! deadline has passed).
 //!
-//! Invariant (no-counter): the hash contains no ids of writes and log reads. These ids come from counters,
-//! which can differ between equivalent states. The hash uses the difference between each id and the next
-//! unused id instead.
+//! Invariant (no-counter): write ids and log read ids are never hashed directly, because they come from counters that can
+//! differ between equivalent states. Each id's distance from the next unused id is hashed instead.
 
 use std::time::Duration;
 
@@ -26,13 +25,13 @@ pub(crate) trait Naming {
         id.get()
     }
 
-    /// Returns the number to hash in place of the id of a follower's `ReadIndex` request.
+    /// Returns the number to hash in place of a follower's `ReadIndex` request id.
     fn request(&self, request: u64) -> u64 {
         request
     }
 }
 
-/// A [`Naming`] that replaces no ids.
+/// The identity [`Naming`], which leaves all ids unchanged.
 pub(crate) struct AsNamed;
 
 impl Naming for AsNamed {}

@@ -2,10 +2,9 @@
 //! `testing::SimFs` is a simulated one, in which a crash can lose unsynced data and directory entries. Both
 //! crates work on either file system.
 //!
-//! The rules for durability are those of Linux. Written bytes are durable after [`File::sync_data`]. The
-//! creation, renaming or removal of a file is durable after [`Fs::sync_dir`] of its directory. These two methods
-//! are `#[track_caller]`, so that a test can identify one call site and skip all its syncs. If a simulated
-//! crash then causes a failure, the test has shown that the skipped sync is necessary.
+//! Durability follows Linux semantics. Written bytes are durable after [`File::sync_data`]. Creating, renaming or
+//! removing a file is durable after [`Fs::sync_dir`] on its directory. Both methods are `#[track_caller]`, so that a test
+//! can skip every fsync from one call site. If a simulated crash then causes a failure, that fsync is necessary.
 //!
 //! The module also has the helpers that both crates use for directories, little-endian numbers and checksums.
 
@@ -28,7 +27,7 @@ pub const LOCK_FILE: &str = "lock";
 /// A file system.
 ///
 /// # Contract
-/// * Errors are those of the operating system, without the path. The caller adds the path.
+/// * Errors are plain OS errors, without the path. The caller adds the path.
 /// * On a full disk, a write that extends a file fails with [`io::ErrorKind::StorageFull`] or
 ///   [`io::ErrorKind::QuotaExceeded`].
 /// * After an error of [`File::sync_data`] or [`Fs::sync_dir`], the caller must not rely on a later sync,
@@ -43,45 +42,45 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// Creates a directory and its parents. Does nothing if the directory exists.
     ///
     /// # Errors
-    /// An error of the operating system.
+    /// Any OS error.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
 
     /// Returns the names in a directory, in any order. Omits names that are not UTF-8, because raft-log and
     /// raft-snapshot create no such names.
     ///
     /// # Errors
-    /// An error of the operating system.
+    /// Any OS error.
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>>;
 
     /// Creates a new file for reading and writing.
     ///
     /// # Errors
-    /// [`io::ErrorKind::AlreadyExists`], or another error of the operating system.
+    /// [`io::ErrorKind::AlreadyExists`], or any other OS error.
     fn create_new(&self, path: &Path) -> io::Result<Self::File>;
 
     /// Opens an existing file for reading, and for writing if `writable` is true.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`], or another error of the operating system.
+    /// [`io::ErrorKind::NotFound`], or any other OS error.
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File>;
 
     /// Renames a file. If a file named `to` exists, it is replaced.
     ///
     /// # Errors
-    /// An error of the operating system.
+    /// Any OS error.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// An error of the operating system.
+    /// Any OS error.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
 
     /// Returns the free space of the file system at `path` in bytes, or [`u64::MAX`] if it is unknown. The
     /// space is not reserved, so other programs may use it up.
     ///
     /// # Errors
-    /// An error of the operating system.
+    /// Any OS error.
     fn available(&self, path: &Path) -> io::Result<u64> {
         let _ = path;
         Ok(u64::MAX)
@@ -90,7 +89,7 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// Makes the creation, renaming and removal of files in a directory durable.
     ///
     /// # Errors
-    /// An error of the operating system. See the contract of this trait.
+    /// Any OS error. See this trait's contract.
     #[track_caller]
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
 
@@ -98,12 +97,11 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// process holds the lock.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if another process has the lock, or another error of the operating
-    /// system.
+    /// [`io::ErrorKind::WouldBlock`] if another process holds the lock, or any other OS error.
     fn lock(&self, path: &Path) -> io::Result<Self::Lock>;
 
-    /// Returns an unpredictable number for the checksums of a new file. A simulated file system returns a constant
-    /// instead, so that its runs are reproducible.
+    /// Returns a random salt for a new file's checksums. A simulated file system returns a constant, so that its runs are
+    /// reproducible.
     fn salt(&self) -> u32 {
         RandomState::new().hash_one(0) as u32
     }
@@ -122,19 +120,19 @@ pub fn folder_above(path: &Path) -> Option<&Path> {
     Some(if above.as_os_str().is_empty() { Path::new(".") } else { above })
 }
 
-/// An open file. Each read and write gets its offset as an argument.
+/// An open file with positional reads and writes.
 pub trait File: Send + Sync + 'static {
     /// The length of the file in bytes.
     ///
     /// # Errors
-    /// An error of the operating system.
+    /// Any OS error.
     fn len(&self) -> io::Result<u64>;
 
     /// The number of the file's bytes that occupy disk space, at most [`len`](Self::len). The unwritten parts of
     /// a sparse file do not count. The default implementation assumes that no file is sparse.
     ///
     /// # Errors
-    /// An error of the operating system.
+    /// Any OS error.
     fn allocated(&self) -> io::Result<u64> {
         self.len()
     }
@@ -147,16 +145,16 @@ pub trait File: Send + Sync + 'static {
         Ok(self.len()? == 0)
     }
 
-    /// Reads bytes from `offset` on until `buffer` is full.
+    /// Fills `buffer` with the bytes starting at `offset`.
     ///
     /// # Errors
-    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short, or another error of the operating system.
+    /// [`io::ErrorKind::UnexpectedEof`] if the file is too short, or any other OS error.
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 
     /// Writes all of `bytes` at `offset`. Extends the file if needed.
     ///
     /// # Errors
-    /// An error of the operating system. The file may then contain some of the bytes.
+    /// Any OS error. The write may have partially completed.
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Like [`write_all_at`](Self::write_all_at), but bypasses the page cache if the file system supports that.
@@ -172,9 +170,9 @@ pub trait File: Send + Sync + 'static {
         self.write_all_at(bytes, offset)
     }
 
-    /// Opens a second handle of this file, whose [`write_all_at`](Self::write_all_at) bypasses the page cache. That saves
-    /// the system calls with which [`write_direct_at`](Self::write_direct_at) switches the mode. Such a write fails with
-    /// [`io::ErrorKind::InvalidInput`] if it is not aligned. Returns `None` if the system has no such handles.
+    /// Opens a second handle to this file for direct I/O, or returns `None` if that is unsupported. The handle's
+    /// [`write_all_at`](Self::write_all_at) bypasses the page cache without the mode-switching system calls of
+    /// [`write_direct_at`](Self::write_direct_at). Unaligned writes fail with [`io::ErrorKind::InvalidInput`].
     fn open_direct(&self) -> Option<Self>
     where
         Self: Sized,
@@ -185,13 +183,13 @@ pub trait File: Send + Sync + 'static {
     /// Changes the length of the file. New bytes are zero.
     ///
     /// # Errors
-    /// An error of the operating system.
+    /// Any OS error.
     fn set_len(&self, length: u64) -> io::Result<()>;
 
     /// Makes all written bytes and the length of the file durable.
     ///
     /// # Errors
-    /// An error of the operating system. See the contract of [`Fs`].
+    /// Any OS error. See the [`Fs`] contract.
     #[track_caller]
     fn sync_data(&self) -> io::Result<()>;
 
@@ -199,9 +197,9 @@ pub trait File: Send + Sync + 'static {
     /// implementation may do nothing.
     ///
     /// # Errors
-    /// An error of the operating system.
+    /// Any OS error.
     fn drop_cache(&self) -> io::Result<()>;
 
-    /// Returns the file descriptor, for memory mapping. `None` if this is not a file of the operating system.
+    /// Returns the file descriptor for memory mapping, or `None` if this is not a real OS file.
     fn descriptor(&self) -> Option<BorrowedFd<'_>>;
 }

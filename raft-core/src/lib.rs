@@ -21,8 +21,7 @@
 //!
 //! ## Examples of elections
 //!
-//! The tests draw these pictures from runs of [`Raft`]. Each node has a column, and time passes from top to
-//! bottom.
+//! Tests generate these diagrams from real [`Raft`] runs. Each column is a node, and time runs downwards.
 //!
 //! <details><summary>Three nodes elect a leader</summary>
 #![doc = include_str!("../docs/election.svg")]

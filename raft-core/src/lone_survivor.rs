@@ -22,7 +22,7 @@ use crate::snapshot::SnapshotMeta;
 use crate::storage::{Recovered, VoteFloor, Write};
 use crate::types::{ClusterId, EntryId, HardState, LogIndex, NodeId, WriteId};
 
-/// The write that carries out a recovery, and the report about its consequences.
+/// The log write that performs a recovery, and a report of its consequences.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
     /// The write that starts the new cluster. After opening the log, submit this write before any other.
@@ -32,7 +32,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Gives the survivor this [note](Configuration::note). A recovery drops all notes.
+    /// Sets the survivor's [note](Configuration::note) in the new configuration. By default, recovery drops all notes.
     #[doc(hidden)]
     pub fn keep_note(&mut self, cluster_version: u32, note: Vec<u8>) {
         let survivor = self.report.survivor.clone();
@@ -56,8 +56,8 @@ pub struct Report {
     pub old_cluster: Option<ClusterId>,
     /// The id of the new cluster.
     pub new_cluster: ClusterId,
-    /// The last entry of the newest snapshot. Only the entries through this one are certainly committed,
-    /// because the log does not store the commit index.
+    /// The last entry of the newest snapshot. The log does not store the commit index, so later entries are not known to
+    /// be committed.
     pub known_committed: EntryId,
     /// The survivor's last entry. The recovery commits all entries after `known_committed`, including this
     /// one. Some of them may not have been committed before, and clients may have received errors for them.
@@ -109,7 +109,7 @@ pub enum RecoveryError {
     /// The log is incomplete, and only the lost members might have the missing entries.
     #[error("the log is corrupt from index {index} on: recover another survivor with an intact log")]
     Damaged {
-        /// The first entry that is damaged or missing.
+        /// The first corrupt or missing entry.
         index: LogIndex,
     },
 }
@@ -138,7 +138,7 @@ pub fn recover_alone(
     force_new_cluster(id, recovered, snapshot, new_cluster)
 }
 
-/// Like [`recover_alone`], but also for a node that is the only voter already. Its learners are dropped.
+/// Like [`recover_alone`], but also accepts a node that is already the only voter. Any learners are removed.
 ///
 /// # Errors
 /// [`RecoveryError`]: this node cannot continue alone.
@@ -208,7 +208,7 @@ fn others<'a>(
     others
 }
 
-/// Returns the configurations with the indexes of their entries, starting with the newest one.
+/// Returns each configuration with its log index, newest first.
 fn configurations<'a>(
     recovered: &'a Recovered,
     snapshot: &'a SnapshotMeta,
@@ -218,7 +218,7 @@ fn configurations<'a>(
     in_log.filter(|(index, _)| *index > snapshot.configuration_index).chain(in_snapshot)
 }
 
-/// Returns the first entry that is damaged or missing.
+/// Returns the first corrupt or missing entry.
 fn first_damaged(recovered: &Recovered) -> Option<LogIndex> {
     let after_last = recovered.last.index.next();
     recovered.damaged.first().copied().or(match recovered.floor {

@@ -1,9 +1,9 @@
-//! Counters and histograms, which any thread can read at any time. No operation takes a lock.
+//! Lock-free counters and histograms that any thread can read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A count of events, which several threads can increase.
+/// A thread-safe event counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -20,7 +20,7 @@ impl Counter {
     }
 }
 
-/// The number of buckets of a [`Histogram`] that have an upper bound.
+/// The number of [`Histogram`] buckets, excluding the overflow bucket.
 const BOUNDED: usize = 21;
 
 /// The upper bound of the first bucket in microseconds. The bound of each bucket is twice the previous one,
@@ -36,12 +36,12 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Counts a duration.
+    /// Records a duration.
     pub fn record(&self, duration: Duration) {
         self.record_many(duration, 1);
     }
 
-    /// Counts the same duration `count` times.
+    /// Records the same duration `count` times.
     pub fn record_many(&self, duration: Duration, count: u64) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         self.buckets[bucket(nanos)].fetch_add(count, Ordering::Relaxed);
@@ -63,7 +63,7 @@ fn bucket(nanos: u64) -> usize {
     (first_bounds.next_power_of_two().trailing_zeros() as usize).min(BOUNDED)
 }
 
-/// The contents of a [`Histogram`] at one moment.
+/// A point-in-time copy of a [`Histogram`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Durations {
     counts: [u64; BOUNDED + 1],

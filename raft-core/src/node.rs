@@ -46,23 +46,23 @@ use event_loop::EventLoop;
 #[doc(hidden)]
 pub use handle::TransferLeadershipError as HandOverError;
 
-/// The maximum number of waiting network events. If the queue is full, the transport waits.
+/// Capacity of the network event queue. The transport waits when it is full.
 const TRANSPORT_QUEUE: usize = 1024;
-/// The maximum number of waiting requests. If the queue is full, the callers wait.
+/// Capacity of the request queue. Callers wait when it is full.
 const REQUEST_QUEUE: usize = 4096;
 
-/// The senders for the events of the stores and the transport.
+/// The senders for store and transport events.
 #[derive(Clone)]
 pub struct Sinks {
-    /// The sender for events of the log store.
+    /// The sender for log store events.
     pub log: Sink<LogEvent>,
-    /// The sender for events of the snapshot store.
+    /// The sender for snapshot store events.
     pub snapshots: Sink<SnapshotEvent>,
-    /// The sender for events of the transport.
+    /// The sender for transport events.
     pub transport: mpsc::Sender<TransportEvent>,
 }
 
-/// The receivers for the events of the stores and the transport. The function [`start`] needs them.
+/// The receivers for store and transport events. Pass them to [`start`].
 #[derive(Debug)]
 pub struct Events {
     log: mpsc::UnboundedReceiver<LogEvent>,
@@ -72,8 +72,8 @@ pub struct Events {
 
 /// Creates the channels through which the stores and the transport send events to the node.
 ///
-/// The channels of the stores are unbounded, but cannot grow without limit. A store sends at most one event
-/// for each write, read and snapshot, and `Raft` limits how many of these operations are pending.
+/// The store channels have no fixed capacity, but are bounded in practice: a store sends at most one event per write,
+/// read or snapshot, and `Raft` limits how many of those are pending.
 #[must_use]
 pub fn channels() -> (Sinks, Events) {
     let (log_sender, log) = mpsc::unbounded_channel();
@@ -88,8 +88,7 @@ pub fn channels() -> (Sinks, Events) {
     (sinks, Events { log, snapshots, transport })
 }
 
-/// The task of a node. The task returns an error if the node had to stop, and `Ok` after
-/// [`NodeHandle::shutdown`].
+/// A node's task. It returns `Ok` after [`NodeHandle::shutdown`], and an error if the node halted.
 pub type NodeTask = JoinHandle<Result<(), Halt>>;
 
 /// Starts a node on the current tokio runtime. First loads the newest snapshot into the state machine, on the
@@ -114,28 +113,29 @@ where
     start_with(parts, ExtraParts::default(), events)
 }
 
-/// Optional components of a node. Unlike [`Parts`], this type can get new fields: start with the default, and set the
-/// fields that you need.
+/// Optional components of a node. Unlike [`Parts`], this type may gain fields, so start from the default and set the
+/// fields you need.
 #[non_exhaustive]
 pub struct ExtraParts<M: StateMachine> {
     /// The clock of the node.
     pub clock: Clock,
-    /// Gets the reply to each applied entry for which no caller of this node waits. The node calls it before
-    /// [`NodeHandle::wait_applied`] returns for the entry. It must be fast, because the node's task waits for it.
+    /// Callback for replies that no local caller is waiting for. It runs before [`NodeHandle::wait_applied`] returns for
+    /// the entry, and must be fast because it blocks the node's task.
     pub unclaimed: Option<Sink<Applied<M::Reply>>>,
-    /// Gets each applied block, before the replies to its entries. The entries that a snapshot covers are
-    /// missing. It must be fast, because the node's task waits for it.
+    /// Callback for each applied block, called before the block's replies are delivered. Entries skipped by loading a
+    /// snapshot are not reported. It must be fast because it blocks the node's task.
     pub applied: Option<Sink<Block>>,
-    /// Whether a background thread calls [`StateMachine::freeze`]. Set it if a copy of the state can take long.
+    /// Whether to call [`StateMachine::freeze`] on a background thread. Set this if copying the state can be slow.
     pub freezes_in_background: bool,
-    /// Whether a background thread drops the stores and the state machine. Set it if writing a snapshot needs the runtime.
+    /// Whether to drop the stores and state machine on a background thread. Set this if snapshot writes depend on the
+    /// tokio runtime, because dropping the store waits for them.
     pub drops_in_background: bool,
-    /// Like [`NodeHandle::read_in_background`], but the node gets the read before it applies any entry.
+    /// A read like [`NodeHandle::read_in_background`] that is registered before the node applies any entry.
     #[doc(hidden)]
     pub first_look: Option<FirstLook<M>>,
 }
 
-/// The function is `Sync`, so that [`ExtraParts`] is.
+/// The closure must be `Sync` to keep [`ExtraParts`] `Sync`.
 type FirstLook<M> = (LogIndex, Box<dyn FnOnce(&M, EntryId) + Send + Sync>);
 
 impl<M: StateMachine> Default for ExtraParts<M> {
@@ -151,7 +151,7 @@ impl<M: StateMachine> Default for ExtraParts<M> {
     }
 }
 
-/// Like [`start`], with further parts.
+/// Like [`start`], with the optional components in [`ExtraParts`].
 ///
 /// # Errors
 /// The errors of [`start`].

@@ -5,16 +5,16 @@ use std::time::Duration;
 /// The options of a node. The defaults are suitable for a local network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// A node campaigns if it receives no message from a leader for a random time of 1 to 1.1 election
-    /// timeouts. After its start, a campaign or a vote, it waits for one to two election timeouts.
+    /// A node starts an election after hearing nothing from the leader for a random 1 to 1.1 times this timeout. After
+    /// starting up, campaigning or voting, it waits 1 to 2 times this timeout instead.
     ///
-    /// After a message from a leader, a node votes for no other candidate for one election timeout.
-    /// `[Ongaro §4.2.3]` If lease reads are disabled, nodes skip both waits when the transport reports that
-    /// the leader's process has ended.
+    /// After hearing from a leader, a node refuses to vote for other candidates for one election timeout. `[Ongaro
+    /// §4.2.3]` If lease reads are disabled and the transport reports that the leader's process has exited, nodes
+    /// campaign and vote without waiting for the timeout.
     ///
-    /// Members can have different election timeouts. See [`Lease`] before you shorten that of a node.
+    /// Members can have different election timeouts. Read [`Lease`] before reducing a node's timeout.
     pub election_timeout: Duration,
-    /// The time between two heartbeats of a leader. It must be at most half of `election_timeout`.
+    /// The interval between leader heartbeats. It must be at most half of `election_timeout`.
     pub heartbeat_interval: Duration,
     /// Enables lease reads: a leader that holds a lease serves them without contacting a quorum. With `None`
     /// (the default), a quorum must confirm the leadership for each linearizable read.
@@ -34,11 +34,11 @@ pub struct Options {
     /// The leader refuses proposals above this limit. If all its entries are committed and durable, the
     /// leader accepts one batch of any size.
     pub max_uncommitted_bytes: usize,
-    /// The maximum total size in bytes of the recent entries that stay in memory, so that a leader can send
-    /// them without reading its disk. Entries that are not durable yet stay in memory even above this limit.
-    /// A node keeps only about 2 MiB of applied entries, unless it leads and a peer lacks them.
+    /// The size in bytes of the in-memory cache of recent entries, which lets a leader send them without reading its
+    /// disk. Entries that are not yet durable stay cached even above this limit. Only about 2 MiB of applied entries are
+    /// kept, unless the node is the leader and a peer still needs them.
     pub cache_bytes: usize,
-    /// The approximate maximum number of bytes in committed entries that wait for the state machine.
+    /// The approximate maximum size in bytes of committed entries waiting to be applied.
     pub max_applying_bytes: usize,
     /// The number of entries that compaction keeps in the log although the newest snapshot covers them. A
     /// peer that is at most this many entries behind the snapshot can catch up from the log. If these entries
@@ -53,9 +53,9 @@ pub struct Options {
 
 /// The conditions under which a leader can serve lease reads.
 ///
-/// Lease reads are linearizable only if all clocks run at nearly the same rate. A lease lasts no longer than the
-/// [`Options::election_timeout`] of the voters that grant it. A node does not store its promise, so before it starts
-/// with a shorter timeout, it must have been down for the old one.
+/// Lease reads are linearizable only if all clocks run at nearly the same rate. Voters grant a lease by promising not to
+/// vote for another candidate, so it lasts no longer than their [`Options::election_timeout`]. The promise is not
+/// persisted: before restarting a node with a shorter timeout, keep it down for at least the old timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The maximum difference between the rates of two members' clocks, in parts per thousand. It must be
@@ -65,7 +65,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// The duration of a lease, counted from the send time of the newest message that a quorum has answered.
+    /// The lease duration, measured from the send time of the newest message that a quorum acknowledged.
     pub(crate) fn lasts(self, election_timeout: Duration) -> Duration {
         election_timeout * 1000u32.saturating_sub(self.max_drift_permille) / 1000
     }
@@ -106,7 +106,7 @@ pub enum OptionsError {
         /// The value of `max_drift_permille`.
         found: u32,
     },
-    /// The heartbeat interval is zero, or so long that followers would campaign although the leader works.
+    /// The heartbeat interval is zero, or so long that followers would campaign against a healthy leader.
     #[error("heartbeat_interval is {heartbeat:?} (expected at most half of election_timeout, {election:?})")]
     Heartbeat {
         /// The value of `heartbeat_interval`.

@@ -48,8 +48,8 @@ use indexes::Indexes;
 use role::Role;
 use server::Server;
 
-/// Above this size in bytes, the cache removes entries that the state machine has received. A leader also
-/// waits until all peers have them. A new leader reads older entries from its log.
+/// Cache size in bytes above which entries are evicted once the state machine has received them and, on a leader, all
+/// peers have stored them. A new leader reads evicted entries from its log.
 const IDLE_CACHE_BYTES: usize = 2 << 20;
 
 /// The consensus state of one node, and the rules that change it.
@@ -114,8 +114,8 @@ impl Raft {
         Indexes::of(&self.server).assert_follow(before);
     }
 
-    /// Like [`Input::Unreachable`], for a message that the transport has refused. That is no evidence of a failed
-    /// connection, because a slow link also fills the transport's queue.
+    /// Handles a message that the transport refused to queue. Unlike [`Input::Unreachable`], this does not count as a
+    /// connection failure, because a slow link can also fill the queue.
     pub(crate) fn on_send_refused(&mut self, now: Time, peer: NodeId) {
         if let (true, Role::Leader(leader)) = (self.advance_to(now), &mut self.role) {
             leader.on_unreachable(&self.server, peer);
@@ -128,8 +128,8 @@ impl Raft {
         !self.server.halted
     }
 
-    /// Appends commands to the log of the leader, but does not wait until they are committed. Returns the id
-    /// of the first entry. The other entries have the same term and the next indexes.
+    /// Appends commands to the leader's log without waiting for them to commit. Returns the id of the first entry. The
+    /// rest follow at consecutive indexes in the same term.
     ///
     /// # Errors
     /// [`ProposeError`]: nothing was appended.
@@ -156,7 +156,7 @@ impl Raft {
         self.change_members_with(now, changes, &ExtraChange::default())
     }
 
-    /// Like [`change_members`](Self::change_members), with a condition and notes.
+    /// Like [`change_members`](Self::change_members), with the additional options in [`ExtraChange`].
     ///
     /// # Errors
     /// [`ProposeError`]: nothing was appended.
@@ -179,7 +179,7 @@ impl Raft {
     /// lead.
     ///
     /// # Errors
-    /// [`TransferError`]: this call has not started a transfer.
+    /// [`TransferError`]: no transfer was started.
     pub fn transfer_leadership(&mut self, now: Time, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         match (self.advance_to(now), &mut self.role) {
             (true, Role::Leader(leader)) => leader.begin_transfer(&mut self.server, to),
@@ -279,8 +279,7 @@ impl Raft {
 
     fn on_message(&mut self, from: NodeId, message: Message) {
         let term = message.term();
-        // A node that belongs to no cluster ignores all messages. Every node ignores messages that name the
-        // node itself as their sender.
+        // Ignore the message if this node has no cluster yet, is itself the sender, or finds the term implausible.
         if self.server.hard_state.cluster_id.is_none() || from == self.server.id || !self.is_plausible(term) {
             return;
         }
@@ -398,8 +397,8 @@ impl Raft {
         self.server.configuration()
     }
 
-    /// The index of the entry that set the configuration in effect, or 0 if there is none. The configuration
-    /// is committed when the commit index has reached this index.
+    /// The log index of the current configuration, or 0 if there is none. The configuration is committed once the commit
+    /// index reaches this index.
     #[must_use]
     pub fn configuration_index(&self) -> LogIndex {
         self.server.history.latest_index()
@@ -431,7 +430,7 @@ impl Raft {
         self.server.snapshot_is_outdated
     }
 
-    /// The first entry that the node may have stored, but that is damaged or lost.
+    /// The first entry that is corrupt, or that the node may have stored and then lost.
     pub(crate) fn first_hole(&self) -> Option<LogIndex> {
         self.server.first_hole()
     }

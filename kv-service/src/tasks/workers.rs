@@ -5,19 +5,19 @@ use std::pin::Pin;
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, JoinSet};
 
-/// One type for all tasks without a result, because tokio's task code is compiled again for each type of future.
+/// A type-erased task. Tokio's task code is monomorphized per future type, so tasks without a result share this one.
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Starts a task on the runtime of the caller.
+/// Spawns a task on the caller's runtime.
 pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn::<Task>(Box::pin(task));
 }
 
-/// A handle to the worker threads. The default has none and uses the caller's runtime, as the simulation requires.
+/// A handle to the worker threads. The default value uses the caller's runtime instead, as the simulation requires.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Workers {
     runtime: Option<Handle>,
-    /// The consensus thread, if it also serves the connections that cause little work.
+    /// The consensus thread, if it also serves lightly loaded connections.
     shared_thread: Option<Handle>,
 }
 
@@ -42,7 +42,7 @@ impl Workers {
         self.runtime().spawn::<Task>(Box::pin(task))
     }
 
-    /// Starts a task that ends when the returned future is dropped. The result is `None` if the node stops.
+    /// Spawns a task that is aborted when the returned future is dropped. Yields `None` if the node shuts down.
     pub(crate) fn run<F: Future<Output: Send> + Send + 'static>(
         &self,
         task: F,

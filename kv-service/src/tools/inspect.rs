@@ -1,8 +1,7 @@
 //! Prints the contents of a node's files, for `kvd inspect`.
 //!
-//! An inspection changes no file, and does not prevent the start of the node. It also works if the node is
-//! running or the files are corrupt. Each function writes its result to `out`, and returns whether the files are
-//! intact.
+//! Inspection is read-only and does not prevent the node from starting. It also works on a running node and on corrupt
+//! files. Each function writes its result to `out` and returns whether the files are intact.
 
 mod commands;
 mod log;
@@ -25,20 +24,20 @@ pub use log::{entries, segments};
 pub use meta::meta;
 pub use snapshot::{keys, snapshots};
 
-/// The reason why an inspection has failed.
+/// Why an inspection failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InspectError {
-    /// The files of the log cannot be read.
+    /// The log files cannot be read.
     #[error("log: {0}")]
     Log(#[from] raft_log::OpenError),
-    /// The files of the snapshots cannot be read.
+    /// The snapshot files cannot be read.
     #[error("snapshots: {0}")]
     Snapshots(#[from] raft_snapshot::FsError),
     /// The data directory cannot be listed, or has a newer format.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The snapshot does not fit into the memory that the container has left.
+    /// The snapshot does not fit in the container's available memory.
     #[error("{0}")]
     Memory(io::Error),
     /// The output cannot be written.
@@ -62,7 +61,7 @@ pub fn is_in_use(dir: &Path) -> io::Result<bool> {
     DataDirectory::is_in_use(&layout::data(dir))
 }
 
-/// Returns the path of the directory `name` in the data directory `dir`, unless `dir` has a newer format.
+/// Returns the path of subdirectory `name` in the data directory `dir`. Fails if `dir` has a newer format.
 fn readable(dir: &Path, name: &str) -> Result<PathBuf, InspectError> {
     let data = layout::data(dir);
     stated_formats(&StdFs, &data)?;

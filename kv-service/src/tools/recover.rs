@@ -1,5 +1,5 @@
-//! The command `kvd recover` creates a new cluster from one surviving node after a majority is
-//! permanently lost. The module [`raft_core::lone_survivor`] explains the consequences.
+//! Implements `kvd recover`, which creates a new cluster from one surviving node after quorum is permanently lost.
+//! [`raft_core::lone_survivor`] explains the consequences.
 //!
 //! The node must not be running, and the command locks its directory. Opening the directory repairs the effects of
 //! a crash, as at a normal start. The command writes nothing else before the operator has read the report and
@@ -61,8 +61,7 @@ impl Survivor {
     /// repairs that a normal start would make too.
     pub fn examine(dir: &Path) -> Result<Self, RecoverError> {
         let dir = &layout::data(dir);
-        // This check comes before the lock, so that the program creates no lock file in a directory
-        // that contains no node.
+        // Check before locking, to avoid creating a lock file in a directory that is not a data directory.
         if DataDirectory::identify(&StdFs, dir)?.is_none() {
             return Err(RecoverError::NoNode { path: dir.to_owned() });
         }
@@ -77,23 +76,23 @@ impl Survivor {
         self.bump = Some(count.get());
     }
 
-    /// Returns the report about the consequences of the recovery.
+    /// Returns the report on what the recovery would do.
     #[must_use]
     pub const fn report(&self) -> &Report {
         self.examined.report()
     }
 
-    /// Requests the status of the other members, to find out whether the cluster still works
-    /// without this node. This check takes a few seconds if a member does not answer.
+    /// Queries the other members to find out whether the cluster is still available without this node. Takes a few
+    /// seconds if a member does not respond.
     ///
     /// # Errors
-    /// [`RecoverError::Alive`] if the cluster works or may work. [`RecoverError::Tls`] or
-    /// [`RecoverError::Runtime`] if the program cannot send the requests.
+    /// [`RecoverError::Alive`] if the cluster is, or may be, still available. [`RecoverError::Tls`] or
+    /// [`RecoverError::Runtime`] if the requests cannot be sent.
     pub fn ask_others(&self, encryption: Option<&Encryption>) -> Result<(), RecoverError> {
         self.ask(&Network::new(encryption)?.connector(), &[])
     }
 
-    /// Like [`ask_others`](Self::ask_others), with the certificates and the listed addresses of a node's settings.
+    /// Like [`ask_others`](Self::ask_others), but uses the certificates and peer addresses from the node's config.
     ///
     /// # Errors
     /// The errors of [`ask_others`](Self::ask_others).
@@ -133,7 +132,7 @@ impl fmt::Debug for Survivor {
     }
 }
 
-/// The report for the operator before the recovery.
+/// The report shown to the operator before the recovery.
 #[derive(Clone, Copy, Debug)]
 pub struct Prospect<'a>(pub &'a Survivor);
 
@@ -185,12 +184,12 @@ impl fmt::Display for Prospect<'_> {
     }
 }
 
-/// The instructions for the operator after the recovery.
+/// The instructions shown to the operator after the recovery.
 #[derive(Clone, Copy, Debug)]
 pub struct Outlook<'a>(pub &'a Report);
 
 impl Outlook<'_> {
-    /// The same instructions for `etcdctl`.
+    /// Returns the instructions with `etcdctl` commands instead of `kvctl` commands.
     #[must_use]
     pub fn for_etcd(self) -> String {
         let Report { survivor, new_cluster, configuration, .. } = self.0;

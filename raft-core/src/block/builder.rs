@@ -23,7 +23,7 @@ impl BlockBuilder {
         Self::default()
     }
 
-    /// Creates a builder with memory for `entries` entries, which have `payload_bytes` bytes in total.
+    /// Creates a builder with capacity for `entries` entries totalling `payload_bytes` bytes.
     #[must_use]
     pub fn with_capacity(entries: usize, payload_bytes: usize) -> Self {
         Self {
@@ -36,7 +36,7 @@ impl BlockBuilder {
     /// Appends an entry. Its payload is the concatenation of `parts`.
     ///
     /// # Panics
-    /// Panics if the entry has 4 GiB or more. Callers limit commands to a much smaller size.
+    /// Panics if the entry is 4 GiB or larger. Callers limit commands to a much smaller size.
     pub fn push(&mut self, kind: EntryKind, parts: &[&[u8]]) {
         let mut crc = crc32fast::Hasher::new();
         let mut length = 0usize;
@@ -72,7 +72,7 @@ impl BlockBuilder {
         self.table.len() + self.payload.len()
     }
 
-    /// Whether all collected entries are commands of the application.
+    /// Whether all collected entries are application commands.
     #[must_use]
     pub const fn holds_only_commands(&self) -> bool {
         !self.holds_other_kinds
@@ -84,11 +84,10 @@ impl BlockBuilder {
         self.table.is_empty()
     }
 
-    /// Creates a block. Its first entry gets the index `first`, and all entries get the term `term`. Returns
-    /// `None` if there are no entries.
+    /// Creates a block of entries in `term`, starting at index `first`. Returns `None` if there are no entries.
     ///
     /// # Panics
-    /// Panics if the payload has 4 GiB or more.
+    /// Panics if the payload is 4 GiB or larger.
     #[must_use]
     pub fn finish(self, first: LogIndex, term: Term) -> Option<Block> {
         if self.is_empty() {

@@ -59,7 +59,7 @@ impl BlockHeader {
     /// Decodes a header from the start of `bytes`. Returns the header and its length in bytes.
     ///
     /// # Errors
-    /// [`BlockError`]: the bytes end inside the header, or break the invariant of the block.
+    /// [`BlockError`]: the header is truncated or violates the block invariant.
     pub fn decode(bytes: &[u8]) -> Result<(Self, usize), BlockError> {
         let short = |expected| BlockError::TruncatedHeader { found: bytes.len(), expected };
         let mut fixed = bytes.get(..FIXED_BYTES).ok_or_else(|| short(FIXED_BYTES))?;

@@ -19,17 +19,17 @@ use crate::types::{EntryId, LogIndex};
 const COST_PER_FLUSH: u64 = 1024;
 const BYTES_PER_FLUSH: usize = 1 << 20;
 
-/// The maximum cost that the entries of a batch can add to the estimates of later entries in that batch.
+/// Limit on a batch's hidden cost: the work that cost estimates miss when entries read earlier writes of the same batch.
 const HIDDEN_COST: u64 = 4096;
 
-/// Reading this many bytes that an earlier entry has written costs 1.
+/// Bytes per cost unit, for reading data that an earlier entry wrote.
 const BYTES_PER_COST: usize = 1024;
 
-/// The state machine, and the entries and snapshots that wait to be applied to it.
+/// The state machine and its queue of pending entries and snapshots.
 pub(super) struct Applier<M: StateMachine> {
     /// The state machine. `None` while a [`StateJob`] owns it.
     state: Option<M>,
-    /// While a [`StateJob`] applies entries: the state before those entries, and the entries.
+    /// While a [`StateJob`] is applying entries, holds a copy of the previous state together with those entries.
     copy: Option<(M, Blocks)>,
     queue: VecDeque<Job>,
     applied: EntryId,
@@ -52,13 +52,13 @@ pub(super) struct Applier<M: StateMachine> {
     /// then unknown, so no snapshot is possible.
     pub(super) is_ahead_of_log: bool,
     pub(super) freezes_in_background: bool,
-    /// The snapshot that is due, until a job takes it.
+    /// The metadata of a due snapshot, waiting for a job to freeze the state.
     to_freeze: Option<SnapshotMeta>,
-    /// The result of that job and its last entry, until the next flush.
+    /// The view produced by the freeze job, with its last applied entry. The next flush consumes it.
     frozen: Option<(EntryId, Box<dyn SnapshotView>)>,
     /// Pending background reads, each with the entry that it waits for.
     looks: Vec<(LogIndex, Look<M>)>,
-    /// Whether the last job ran background reads. Entries then go first, so that reads cannot starve them.
+    /// Whether the last job ran background reads. If so, entries take priority next, so that reads cannot starve them.
     has_looked: bool,
 }
 
@@ -77,7 +77,7 @@ impl<M: StateMachine> fmt::Debug for Applier<M> {
 }
 
 impl<M: StateMachine> Applier<M> {
-    /// The state ends at `snapshot`, or at `on_disk` if that is later.
+    /// `state` must have been applied through `snapshot` or `on_disk`, whichever is later.
     pub(super) fn new(state: M, snapshot: EntryId, on_disk: Option<EntryId>, schedule: Schedule) -> Self {
         let applied = on_disk.filter(|applied| applied.index > snapshot.index).unwrap_or(snapshot);
         Self {
@@ -114,7 +114,8 @@ impl<M: StateMachine> Applier<M> {
     }
 
     pub(super) fn push_look(&mut self, at: LogIndex, look: Look<M>) {
-        // Only a read that had to wait for its entry pauses later entries. Otherwise reads could starve them.
+        // If `at` is already applied, store index 0 so that the read does not pause applying. Otherwise reads could
+        // starve writes.
         self.looks.push((if at > self.applied.index { at } else { LogIndex::ZERO }, look));
     }
 
@@ -173,13 +174,13 @@ impl<M: StateMachine> Applier<M> {
     fn advance_to(&mut self, applied: EntryId) {
         assert!(
             applied.index >= self.applied.index,
-            "the applied index falls from {} to {applied}",
+            "the applied index went backwards from {} to {applied}",
             self.applied
         );
         self.applied = applied;
     }
 
-    /// Records how the applied `blocks` affect the next snapshot.
+    /// Updates the snapshot schedule after `blocks` were applied.
     fn record(&mut self, blocks: &[Block]) {
         self.schedule.applied(payload_bytes(blocks));
         self.is_at_request = blocks.last().is_some_and(Block::ends_with_snapshot_request);
@@ -193,7 +194,7 @@ impl<M: StateMachine> Applier<M> {
     /// aligned index, where the snapshot can be taken. It also stops at the entry that a background read waits for.
     fn boundary(&self) -> LogIndex {
         let blocks = if let Some(Job::Apply(blocks)) = self.queue.front() { &blocks[..] } else { &[] };
-        // Each batch on disk costs an fsync, so it continues through the blocks that cannot make a snapshot due.
+        // An on-disk state pays one fsync per batch, so extend the batch over all blocks that cannot trigger a snapshot.
         let (mut parts, mut bytes) = (blocks.chunks(if self.is_on_disk { 1 } else { usize::MAX }), 0);
         let snapshot = parts.find_map(|part| {
             bytes += payload_bytes(part);
@@ -203,7 +204,7 @@ impl<M: StateMachine> Applier<M> {
         looks.chain(snapshot).min().unwrap_or(LogIndex(u64::MAX))
     }
 
-    /// Whether a snapshot or a background read needs the state exactly as it is.
+    /// Whether applying must pause because a snapshot or background read needs the state at the current index.
     fn must_pause(&self) -> bool {
         let is_here = |(at, _): &(LogIndex, _)| *at == self.applied.index && *at > LogIndex::ZERO;
         self.is_snapshot_due() || self.looks.iter().any(is_here)
@@ -212,7 +213,7 @@ impl<M: StateMachine> Applier<M> {
     fn is_snapshot_due(&self) -> bool {
         let is_scheduled =
             self.schedule.creating().is_none() && (self.wanted || self.schedule.is_due(self.applied.index));
-        // A leader's request does not wait for an earlier snapshot, because all members must take the
+        // Honor a leader's request even while an earlier snapshot is being written, because all members must take the
         // requested snapshot at the same entry.
         (is_scheduled || self.is_at_request) && self.could_snapshot()
     }
@@ -243,8 +244,8 @@ impl<M: StateMachine> Applier<M> {
         self.wanted || self.is_at_request
     }
 
-    /// If a snapshot is due, returns its metadata and an immutable copy of the state. `describe` gets the last applied entry.
-    /// If a job must make the copy, the first call after that job returns it.
+    /// If a snapshot is due, returns its metadata and an immutable view of the state. `describe` builds the metadata from
+    /// the last applied entry. When freezing in the background, returns `None` until the freeze job finishes.
     pub(super) fn freeze_if_due(
         &mut self,
         describe: impl FnOnce(EntryId) -> SnapshotMeta,
@@ -266,7 +267,7 @@ impl<M: StateMachine> Applier<M> {
         Some((meta, view))
     }
 
-    /// Returns the copy that a job has made for a snapshot, if a snapshot from the leader has made it useless.
+    /// Takes a frozen view that went unused because a snapshot from the leader superseded it.
     pub(super) fn take_useless_view(&mut self) -> Option<Box<dyn SnapshotView>> {
         self.frozen.take().map(|(_, view)| view)
     }
@@ -292,7 +293,7 @@ impl<M: StateMachine> Applier<M> {
         (!looks.is_empty()).then_some((self.applied, Work::Look(looks)))
     }
 
-    /// Takes what is next in the queue, if that is a snapshot, an expensive entry, or entries for a state on disk.
+    /// Dequeues the next item if it needs a job: a snapshot, an expensive entry, or any entries for an on-disk state.
     fn next_change(&mut self) -> Option<(EntryId, Work<M>)> {
         if self.is_deferred() {
             return None;
@@ -320,7 +321,7 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Joins the first batches of the queue, so that they share one transaction. Returns the last index that it may contain.
+    /// Merges the batches at the front of the queue into one transaction. Returns the last index that it may include.
     fn merge_batches(&mut self) -> LogIndex {
         let mut all = Blocks::new();
         while let Some(Job::Apply(blocks)) = self.queue.pop_front_if(|job| matches!(job, Job::Apply(_))) {
@@ -379,8 +380,8 @@ impl<M: StateMachine> Applier<M> {
         self.copy.take().map(|(copy, _)| copy)
     }
 
-    /// The received entries that follow [`state`](Self::state). `None` if there is no state, or if a snapshot has
-    /// replaced some of them.
+    /// The entries received but not yet reflected in [`state`](Self::state). `None` if the state is unavailable or a
+    /// queued snapshot has replaced some of the entries.
     pub(super) fn unapplied(&self) -> Option<impl DoubleEndedIterator<Item = &Block>> {
         let queued = self.queue.iter().flat_map(|job| match job {
             Job::Apply(blocks) => &blocks[..],
@@ -399,8 +400,8 @@ impl<M: StateMachine> Applier<M> {
 /// entry is excluded if it needs a background thread or is deferred, if it follows a request for a snapshot, or if
 /// the remaining cost budget `left` is zero. Subtracts the cost of each included entry from `left`.
 ///
-/// All estimates use the state before the batch. But each read of an entry can also visit all that the earlier
-/// entries write. So the batch ends before this work could exceed [`HIDDEN_COST`].
+/// Costs are estimated against the state before the batch, so they miss the work of reading what earlier entries in the
+/// batch wrote. The batch ends before that extra work could exceed [`HIDDEN_COST`].
 fn first_excluded(
     state: &impl StateMachine,
     blocks: &[Block],

@@ -1,4 +1,4 @@
-//! The work that the driver leaves to background threads, because it would delay heartbeats.
+//! Work that the driver offloads to background threads because it would delay heartbeats.
 
 use super::{Driver, Look, StateJob};
 use crate::state_machine::StateMachine;
@@ -19,20 +19,20 @@ where
         self.applier.take_job()
     }
 
-    /// From now on, a [`StateJob`] calls [`StateMachine::freeze`]. Entries and reads still wait for the copy, but
-    /// heartbeats do not.
+    /// Moves future [`StateMachine::freeze`] calls into a [`StateJob`]. Freezing then still delays entries and reads, but
+    /// not heartbeats.
     pub const fn freeze_in_background(&mut self) {
         self.applier.freezes_in_background = true;
     }
 
-    /// Lets a [`StateJob`] call `look` once the entry `at` is applied. The state ends exactly at that entry, unless the
-    /// entry is already applied, or a snapshot skips it.
+    /// Schedules the read `look` to run in a [`StateJob`] once entry `at` is applied. It sees the state as of exactly
+    /// that entry, unless the entry was already applied or a snapshot skips over it.
     pub fn look_in_background(&mut self, at: LogIndex, look: Look<M>) {
         self.applier.push_look(at, look);
     }
 
-    /// Passes the copies of the state that the driver no longer needs to `sink`, instead of dropping them. Dropping
-    /// the last copy of much data takes long.
+    /// Passes state copies that the driver no longer needs to `sink` instead of dropping them, because freeing a large
+    /// state is slow.
     pub fn report_discarded(&mut self, sink: Sink<Box<dyn Send>>) {
         self.observers.discarded = Some(sink);
     }
@@ -48,7 +48,7 @@ where
         self.applier.state_mut()
     }
 
-    /// Whether a snapshot is taken, and the store has not finished it yet.
+    /// Whether the store is currently writing a snapshot.
     pub const fn is_creating_snapshot(&self) -> bool {
         self.applier.schedule.creating().is_some()
     }

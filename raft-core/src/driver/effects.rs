@@ -1,4 +1,4 @@
-//! Carries out the effects of `Raft`, and converts each event to an input of `Raft`.
+//! Executes `Raft`'s effects and translates driver events into `Raft` inputs.
 
 use std::sync::Arc;
 
@@ -31,8 +31,8 @@ where
         }
     }
 
-    /// Ends all proposals through `index` with [`ProposeError::Unknown`], because this node cannot determine
-    /// their outcomes any more.
+    /// Fails all proposals through `index` with [`ProposeError::Unknown`], because this node can no longer determine
+    /// their outcomes.
     fn fail_as_unknown_through(&mut self, index: LogIndex) {
         let lost = self.proposals.take_through(index);
         self.outcomes.extend(lost.map(|ticket| refused(ticket, ProposeError::Unknown)));
@@ -71,9 +71,9 @@ where
         }
     }
 
-    /// Allows the log to remove the entries that the second-newest snapshot covers. If the newest snapshot is
-    /// damaged later, the node can then rebuild its state from the second-newest one and the log. If the disk
-    /// is full or nearly full, the log may remove the entries through the newest snapshot instead.
+    /// Compacts the log through the second-newest snapshot, so that the node can rebuild its state from that snapshot and
+    /// the log if the newest snapshot becomes corrupt. If the disk is full or nearly full, compacts through the newest
+    /// snapshot instead.
     fn compact_log(&mut self) {
         let [newest, older] = self.newest_snapshots;
         let has_room = !self.log_is_full && !self.is_low_on_room;
@@ -87,7 +87,7 @@ where
 
     /// Tells `Raft` when the newest snapshot has become outdated, or is no longer outdated.
     pub(super) fn report_snapshot_age(&mut self, now: Time) {
-        // Peers wait for the replacement of an outdated snapshot, so the store must be able to write one.
+        // Peers wait for an outdated snapshot to be replaced, so do not report it as outdated if the store seems hung.
         let is_outdated = self.applier.schedule.is_outdated() && !self.turns.is_overdue(now);
         if self.raft.snapshot_is_outdated() != is_outdated {
             self.raft.step(now, Input::SnapshotOutdated(is_outdated));
@@ -109,9 +109,8 @@ where
         let reader = self.snapshots.reader().filter(|(meta, _)| meta.last == at);
         self.applier.push_restore(at, reader.map(|(_, reader)| reader));
         self.fail_as_unknown_through(at.index);
-        // All entries after the snapshot have the term `at.term` or a later one. So the remaining proposals
-        // of earlier terms will never be applied. The driver fails these proposals now. Applying the next
-        // entry would fail them too, but that entry may arrive much later.
+        // Every entry after the snapshot has a term of at least `at.term`, so pending proposals from earlier terms can
+        // never be applied. Fail them now rather than when the next entry is applied, which may be much later.
         while let Some(Decision::Displaced(id, ticket)) = self.proposals.decided_by(at) {
             self.outcomes.push(refused(ticket, ProposeError::NotApplied { id }));
         }
@@ -132,8 +131,8 @@ where
         let waiting = reads.len();
         match outcome {
             Ok(index) if waiting < MAX_WAITING_READS => {
-                // The reads stay in the order of their indexes. A new read usually has the highest index, but
-                // the leader's answers to a follower can arrive in another order.
+                // Keep the reads sorted by index. A new read usually has the highest index, but a follower can receive
+                // the leader's responses out of order.
                 let at = reads.partition_point(|(earlier, _)| *earlier <= index);
                 reads.insert(at, (index, ticket));
             }
@@ -305,9 +304,8 @@ where
 
     /// Reports the cluster id, new members and new addresses to the transport.
     ///
-    /// If a member is removed, the transport must still deliver the last messages to this member. In that
-    /// case, this method returns true and does not report the new member list. The caller calls
-    /// [`tell_members`](Self::tell_members) after it has sent the last messages.
+    /// Returns true, without updating the member list, if a member was removed. The transport must still deliver the
+    /// final messages to that member, so the caller sends them and then calls [`tell_members`](Self::tell_members).
     pub(super) fn introduce_members(&mut self) -> bool {
         // The transport learns the cluster id only when the id is durable on this node. Otherwise other nodes
         // could join the cluster, and this node could then forget the cluster in a crash.
@@ -339,13 +337,13 @@ where
     }
 }
 
-/// The receivers of what the state machine applies.
+/// Optional callbacks for the state machine's output.
 pub(super) struct Observers<R> {
-    /// Gets each applied block.
+    /// Receives each applied block.
     pub(super) applied: Option<Sink<Block>>,
-    /// Gets the replies that belong to no proposal of this node.
+    /// Receives the replies that no local proposal is waiting for.
     pub(super) unclaimed: Option<Sink<Applied<R>>>,
-    /// Gets the copies of the state that are no longer needed.
+    /// Receives state copies that are no longer needed.
     pub(super) discarded: Option<Sink<Box<dyn Send>>>,
 }
 
@@ -367,7 +365,7 @@ pub(super) const fn refused<R>(ticket: Ticket, error: ProposeError) -> Outcome<R
     Outcome::Proposal { ticket, result: Err(error) }
 }
 
-/// Answers each pending proposal whose entry is in the applied `blocks`, or is superseded by an entry there.
+/// Completes each pending proposal whose entry is in the applied `blocks` or was superseded by them.
 fn answer<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,
@@ -387,7 +385,7 @@ fn answer<R>(
     }
 }
 
-/// Answers the proposal of the applied entry `id` with `reply`. Fails the proposals that `id` has superseded.
+/// Completes the proposal for the applied entry `id` with `reply`, and fails the proposals that `id` superseded.
 fn decide<R>(
     proposals: &mut super::Proposals,
     outcomes: &mut Vec<Outcome<R>>,

@@ -1,4 +1,4 @@
-//! Stores the proposals whose outcomes are not known yet, and derives the outcomes from committed entries.
+//! Tracks pending proposals and determines their outcomes from committed entries.
 //!
 //! A proposal waits until an entry is committed at its index. If the committed entry is the proposal's own,
 //! the command was applied. If another entry is committed at this index, the command will never be applied.
@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 use crate::raft::input::Ticket;
 use crate::types::{EntryId, LogIndex};
 
-/// The waiting proposals in the order of their index. Proposals of several terms may have the same index.
+/// Pending proposals, sorted by index. Proposals from different terms may share an index.
 #[derive(Debug, Default)]
 pub(super) struct Proposals(VecDeque<(EntryId, Ticket)>);
 
@@ -37,8 +37,8 @@ impl Proposals {
 
     /// Adds the proposals of a batch, whose first entry is `first`.
     pub(super) fn appended(&mut self, first: EntryId, tickets: impl Iterator<Item = Ticket>) {
-        // A re-elected leader may reuse indexes at which proposals of its earlier term still wait. The new
-        // proposals then do not belong at the end, so the queue must be sorted again.
+        // A re-elected leader may reuse indexes that still have pending proposals from its earlier term. The queue must
+        // then be re-sorted after appending.
         let at = self.0.partition_point(|(id, _)| id.index < first.index);
         let ids = (first.index.0..).map(|index| EntryId::new(first.term, LogIndex(index)));
         let new = ids.zip(tickets);
@@ -50,8 +50,8 @@ impl Proposals {
         }
     }
 
-    /// Given that the entry `id` is committed, checks whether the first proposal in the queue has succeeded
-    /// or can no longer succeed. In both cases, removes the proposal and returns its outcome.
+    /// Pops the first pending proposal and returns its outcome, if the commit of entry `id` means that the proposal
+    /// succeeded or can no longer succeed.
     pub(super) fn decided_by(&mut self, id: EntryId) -> Option<Decision> {
         let (proposed, ticket) =
             self.0.pop_front_if(|(proposed, _)| proposed.index <= id.index || proposed.term < id.term)?;

@@ -3,10 +3,10 @@
 use super::SnapshotPolicy;
 use crate::types::LogIndex;
 
-/// A snapshot is outdated after this fraction (1/16) of the growth that makes the next snapshot due.
+/// A snapshot is outdated once the log has grown by the snapshot size limit divided by this number.
 const OUTDATED_AFTER: u64 = 16;
 
-/// The growth of the log since the last snapshot, and the snapshot that is not written yet.
+/// Tracks log growth since the last snapshot, and any pending snapshot write.
 pub(super) struct Schedule {
     policy: SnapshotPolicy,
     /// The size of the newest snapshot in bytes.
@@ -21,7 +21,7 @@ pub(super) struct Schedule {
     /// The total bytes that the log store has written. `written_before` is the total at the last snapshot.
     written_bytes: u64,
     written_before: u64,
-    /// The last entry that the log contained at the start of the node, and has not truncated since.
+    /// The last index of the log at startup, lowered if the log is later truncated.
     last_recovered: LogIndex,
     /// The last entry of the newest snapshot that the store still has to write.
     creating: Option<LogIndex>,
@@ -30,7 +30,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Starts with a newest snapshot of `snapshot_bytes`, and a log that ends at `last_recovered`.
+    /// `snapshot_bytes` is the size of the newest snapshot, and `last_recovered` is the last log index.
     pub(super) const fn new(policy: SnapshotPolicy, snapshot_bytes: u64, last_recovered: LogIndex) -> Self {
         Self {
             policy,
@@ -64,7 +64,7 @@ impl Schedule {
         self.reset_growth();
     }
 
-    /// Sets the growth of the log to zero, because a snapshot covers all applied entries.
+    /// Resets the log growth counters once a snapshot covers all applied entries.
     pub(super) const fn reset_growth(&mut self) {
         (self.applied_bytes, self.written_before) = (0, self.written_bytes);
     }
@@ -102,7 +102,7 @@ impl Schedule {
         self.failures == 0 && self.unsaved_bytes + self.applied_bytes > self.limit() / OUTDATED_AFTER
     }
 
-    /// Whether a snapshot is due if the entry `applied` is the last applied one.
+    /// Whether a snapshot is due at the applied index `applied`.
     pub(super) fn is_due(&self, applied: LogIndex) -> bool {
         applied.0.is_multiple_of(self.policy.alignment.max(1)) && self.has_grown(applied, 0)
     }
@@ -115,7 +115,7 @@ impl Schedule {
             .then(|| LogIndex((applied.0 / alignment + 1) * alignment))
     }
 
-    /// The bytes of entries that make the next snapshot due.
+    /// The log growth, in bytes, that triggers the next snapshot.
     fn limit(&self) -> u64 {
         (self.policy.every_bytes as u64).max(self.snapshot_bytes)
     }
@@ -123,7 +123,8 @@ impl Schedule {
     fn has_grown(&self, applied: LogIndex, more_bytes: u64) -> bool {
         let enough = self.limit();
         let written = self.written_bytes - self.written_before;
-        // `written` includes the recovered entries. A snapshot frees their disk space only if it covers them.
+        // `written` includes the entries recovered at startup. Wait until they are replayed, or the snapshot cannot free
+        // them.
         let has_replayed = applied >= self.last_recovered;
         self.applied_bytes + more_bytes >= enough || (has_replayed && written / 2 >= enough)
     }

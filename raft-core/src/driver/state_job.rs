@@ -10,7 +10,7 @@ use crate::snapshot::{SnapshotMeta, SnapshotView};
 use crate::state_machine::{ApplyError, StateMachine};
 use crate::types::EntryId;
 
-/// A slow read. It gets the state, and the last entry that the state contains.
+/// A background read. Called with the state and its last applied entry.
 pub type Look<M> = Box<dyn FnOnce(&M, EntryId) + Send>;
 
 /// A slow operation on the state machine, such as loading a snapshot, or applying one expensive entry. The job runs
@@ -39,7 +39,7 @@ pub struct StateJobDone<M: StateMachine> {
 pub(super) enum Done<R> {
     Restored,
     Applied(Blocks, Vec<R>),
-    /// The lock keeps [`StateJobDone`] `Sync`.
+    /// The mutex exists only so that [`StateJobDone`] is `Sync`.
     Frozen(Mutex<Box<dyn SnapshotView>>),
     Looked,
 }
@@ -48,8 +48,8 @@ pub(super) fn freeze(state: &impl StateMachine, meta: &SnapshotMeta) -> Box<dyn 
     meta.configuration.as_ref().map_or_else(|| state.freeze(), |members| state.freeze_for(members))
 }
 
-/// Loads the snapshot that ends at `last`. A state on disk must then be at that entry, or the node would repeat or skip
-/// entries. An unchanged position passes, because a state machine may know only the position of its start.
+/// Loads the snapshot that ends at `last`. An on-disk state must then report `last` as applied, or the node would repeat
+/// or skip entries. An unchanged value is also accepted, because a state machine may read it only at startup.
 pub(super) fn restore(
     state: &mut impl StateMachine,
     reader: &mut dyn io::Read,
@@ -59,9 +59,9 @@ pub(super) fn restore(
     state.restore(reader)?;
     match state.durably_applied() {
         Some(found) if found != last && Some(found) != before => Err(format!(
-            "the snapshot of entry {last} contains the state after entry {found}: `freeze` must fix the state before \
-             it returns, so read from a transaction that begins lazily. Fix the application, and let a member with the \
-             right state take a new snapshot"
+            "the snapshot of entry {last} contains the state after entry {found}: `freeze` must capture the state before \
+             it returns (if transactions begin lazily, perform a read inside `freeze`). Fix the application, then take a \
+             new snapshot on a member whose state is correct"
         )
         .into()),
         _ => Ok(()),
@@ -77,7 +77,7 @@ impl<M: StateMachine> StateJob<M> {
         let result = catch_unwind(AssertUnwindSafe(|| work.run(&mut state, at))).unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
-            Err(format!("the state machine has panicked: {text}").into())
+            Err(format!("the state machine panicked: {text}").into())
         });
         StateJobDone { state, at, result: result.map_err(Arc::from) }
     }

@@ -13,31 +13,30 @@ use crate::snapshot::{SnapshotMeta, SnapshotView};
 use crate::time::Time;
 use crate::types::NodeId;
 
-/// A snapshot is overdue if it takes this much longer than twice the time of the last one.
+/// Grace period: a snapshot write is overdue after twice the previous write's duration plus this time.
 const OVERDUE_AFTER: Duration = Duration::from_secs(60);
 
 /// The metadata and the frozen state of a snapshot that is not written yet.
 type Frozen = (SnapshotMeta, Box<dyn SnapshotView>);
 
-/// Decides when this node starts to write a snapshot to disk. A snapshot waits until the store has written the
-/// previous one. But before the driver publishes a leader's snapshot, it starts the waiting one at once.
+/// Decides when this node starts writing a snapshot to disk. Writes normally run one at a time, but the driver starts a
+/// queued write immediately if it is about to publish a snapshot received from the leader.
 #[derive(Default)]
 pub(super) struct Turns {
     waiting: Option<Frozen>,
     frozen_at: Time,
     /// The planned start of the waiting snapshot.
     starts_at: Time,
-    /// When the store began the snapshot that it is writing.
+    /// When the current snapshot write started.
     writing_since: Option<Time>,
     /// How long the store took to write the last snapshot.
     took: Duration,
 }
 
 impl Turns {
-    /// Schedules the write of a snapshot. This node (`id`) waits one turn for each member with a lower id. If
-    /// snapshots are frequent, the delay is shortened, so that the last member still finishes before the next
-    /// snapshot is due. The members' writes then overlap. The snapshot replaces an earlier one that still waits,
-    /// which the method returns.
+    /// Queues a snapshot write, and returns the previously queued snapshot that it replaces, if any. This node (`id`)
+    /// waits one turn for each member with a lower id. If snapshots are frequent, turns are shortened so that the last
+    /// member still finishes before the next snapshot is due. The members' writes then overlap.
     pub(super) fn wait(&mut self, now: Time, id: NodeId, (meta, view): Frozen) -> Option<Frozen> {
         let members = meta.configuration.as_ref().map_or(&[][..], |configuration| configuration.members());
         let before = members.iter().filter(|member| member.id < id).count() as u32;
@@ -52,13 +51,13 @@ impl Turns {
         self.starts_at = Time::ZERO;
     }
 
-    /// Whether the store is idle, and the planned time has come or the snapshot is urgent.
+    /// Whether the queued write can start: the store is idle, and the write is either due or urgent.
     pub(super) fn may_start(&self, now: Time) -> bool {
         let is_urgent = || self.waiting.as_ref().is_some_and(|(_, view)| view.is_urgent());
         self.writing_since.is_none() && (now >= self.starts_at || is_urgent())
     }
 
-    /// Whether the store has been writing its snapshot for so long that it may hang.
+    /// Whether the current snapshot write has taken so long that the store may be hung.
     pub(super) fn is_overdue(&self, now: Time) -> bool {
         self.writing_since.is_some_and(|since| now >= since + self.took * 2 + OVERDUE_AFTER)
     }

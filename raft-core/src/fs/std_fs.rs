@@ -8,10 +8,10 @@ use std::path::Path;
 
 use super::{File, Fs};
 
-/// The file system of the operating system.
+/// The real file system.
 ///
-/// Only Linux has direct writes: other systems write through the page cache. Only Linux and FreeBSD drop cached
-/// pages. On other systems, a read that verifies a file can come from the page cache.
+/// Direct I/O is used only on Linux; other systems write through the page cache. Cached pages can be dropped only on
+/// Linux and FreeBSD, so elsewhere a verification read may be served from the page cache.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StdFs;
 
@@ -68,7 +68,7 @@ impl Fs for StdFs {
     }
 }
 
-/// An exclusive lock on a file of the operating system. Dropping this value releases the lock.
+/// An exclusive OS file lock, released on drop.
 #[derive(Debug)]
 pub struct StdLock(fs::File);
 
@@ -85,7 +85,7 @@ impl File for fs::File {
     }
 
     fn allocated(&self) -> io::Result<u64> {
-        // `stat` counts in this unit on every file system.
+        // The unit of `st_blocks`, regardless of the file system's block size.
         const BLOCK_BYTES: u64 = 512;
         let metadata = self.metadata()?;
         Ok(metadata.len().min(metadata.blocks() * BLOCK_BYTES))
@@ -103,7 +103,7 @@ impl File for fs::File {
     fn write_direct_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
-        // The flag is set only for this write, because it would make unaligned reads and writes fail.
+        // Set `O_DIRECT` for this write only, because it makes unaligned reads and writes fail.
         let flags = fcntl_getfl(self)?;
         if fcntl_setfl(self, flags | OFlags::DIRECT).is_ok() {
             let written = FileExt::write_all_at(self, bytes, offset);
@@ -130,7 +130,7 @@ impl File for fs::File {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        // On macOS, std uses `F_FULLFSYNC`. A plain `fsync` leaves the bytes in the cache of the drive there.
+        // On macOS, std uses `F_FULLFSYNC`, because a plain `fsync` does not flush the drive's cache.
         Self::sync_data(self)
     }
 

@@ -10,7 +10,7 @@
 //!     client address length u16, client address | only in version 2: note length u16, note)
 //! ```
 //! The version is 2 if a member has a [note](Configuration::note), and 1 otherwise.
-//! All numbers are little-endian. Texts are UTF-8. The members are in ascending order of their ids.
+//! All numbers are little-endian, strings are UTF-8, and members are sorted by id.
 //!
 //! Invariant (configuration): each id occurs once. Names are not empty. Names are unique, except that a new
 //! member may reuse the name of a member that is being removed. There is at least one voter. A joint
@@ -82,8 +82,7 @@ pub struct Member {
     pub role: MemberRole,
     /// The newest [cluster version](Configuration::cluster_version) that the member's binary supports.
     pub newest_version: u32,
-    /// The name that the operator has chosen. The name is unique, but not permanent: after the member has
-    /// left, another member can use the name.
+    /// The operator-assigned name. It is unique, but can be reused after the member leaves.
     pub name: String,
     /// The address (`host:port`) at which other members reach this member. The transport resolves the host
     /// name again for each new connection.
@@ -98,7 +97,7 @@ pub struct Configuration {
     cluster_version: u32,
     members: Vec<Member>,
     quorum: Quorum,
-    /// The notes that are not empty.
+    /// Per-member application data. Empty notes are not stored.
     notes: BTreeMap<NodeId, Vec<u8>>,
 }
 
@@ -107,19 +106,19 @@ pub struct Configuration {
 #[non_exhaustive]
 pub enum ConfigurationError {
     /// No member is a voter, so no node could be elected.
-    #[error("configuration of {members} members has no voter (expected at least one)")]
+    #[error("configuration of {members} members has no voter")]
     NoVoter {
         /// The number of members.
         members: usize,
     },
     /// A joint configuration has no voter of the old configuration, so its entry could never be committed.
-    #[error("joint configuration of {members} members has no old voter (expected at least one)")]
+    #[error("joint configuration of {members} members has no voter from the old configuration")]
     NoOldVoter {
         /// The number of members.
         members: usize,
     },
     /// There are too many members.
-    #[error("configuration of {found} members (expected at most {limit})")]
+    #[error("configuration has too many members ({found}, limit {limit})")]
     TooMany {
         /// The number of members.
         found: usize,
@@ -127,7 +126,7 @@ pub enum ConfigurationError {
         limit: usize,
     },
     /// Two members have the same id.
-    #[error("configuration lists node {id} twice (expected each id once)")]
+    #[error("configuration lists node {id} twice")]
     DuplicateId {
         /// The id that occurs twice.
         id: NodeId,
@@ -168,7 +167,7 @@ impl Configuration {
     /// Creates a configuration. The members can be in any order.
     ///
     /// # Errors
-    /// [`ConfigurationError`] names the violation. Correct the list.
+    /// [`ConfigurationError`] if the member list is invalid.
     pub fn new(cluster_version: u32, mut members: Vec<Member>) -> Result<Self, ConfigurationError> {
         Self::check_count(members.len())?;
         members.sort_by_key(|member| member.id);
@@ -205,7 +204,7 @@ impl Configuration {
         Ok(Self { cluster_version, members, quorum: Quorum { incoming, outgoing }, notes: BTreeMap::new() })
     }
 
-    /// Adds the notes that belong to members.
+    /// Replaces the notes, ignoring empty notes and notes for non-members.
     #[doc(hidden)]
     #[must_use]
     pub fn with_notes(self, mut notes: BTreeMap<NodeId, Vec<u8>>) -> Self {
@@ -213,8 +212,8 @@ impl Configuration {
         Self { notes, ..self }
     }
 
-    /// The bytes that the application has stored with a member through [`ExtraChange::notes`]. They have no
-    /// meaning for Raft, and stay until the member is removed.
+    /// Returns a member's *note*: application data attached through [`ExtraChange::notes`]. Notes are opaque to Raft and
+    /// are kept until the member is removed.
     #[must_use]
     pub fn note(&self, id: NodeId) -> &[u8] {
         self.notes.get(&id).map_or(&[], Vec::as_slice)

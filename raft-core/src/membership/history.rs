@@ -1,5 +1,5 @@
-//! Stores the configurations of the log. The newest configuration in the log is in effect. If a truncation
-//! removes this configuration, the previous one is in effect again. `[Raft §6]`
+//! Tracks the configurations in the log. The newest one is in effect. If it is truncated, the previous one takes effect
+//! again. `[Raft §6]`
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -27,15 +27,14 @@ impl ConfigurationHistory {
         self.0.last().and_then(|(_, configuration)| configuration.as_ref())
     }
 
-    /// The index of the entry that set the configuration in effect.
+    /// The log index of the current configuration.
     pub(crate) fn latest_index(&self) -> LogIndex {
         self.0.last().map_or(LogIndex::ZERO, |(set_at, _)| *set_at)
     }
 
-    /// Returns a configuration that contains all nodes that the leader must reach. Until the newest
-    /// configuration is committed, these include the members that it removes. The leader must tell those
-    /// members when their removal is committed. They also remain members if the removal is truncated from the
-    /// log. The result is the newest or the previous configuration, whichever is larger.
+    /// Returns the configuration that lists every node the leader must reach. While the newest configuration is
+    /// uncommitted, this is the larger of the last two. Members being removed must stay reachable, because the leader has
+    /// to tell them when the removal commits, and they remain members if it is truncated.
     pub(crate) fn to_reach(&self, commit_index: LogIndex) -> Option<&Arc<Configuration>> {
         let latest = self.latest()?;
         let before = self.0.len().checked_sub(2).and_then(|at| self.0[at].1.as_ref());
@@ -60,8 +59,8 @@ impl ConfigurationHistory {
         self.0.push((index, Some(configuration)));
     }
 
-    /// Adds the configuration of the entry at `index`, unless it is already stored. `index` can be before the
-    /// indexes that are already stored, if the node has repaired a damaged configuration entry.
+    /// Adds the configuration at `index` unless it is already stored. Insertion can be out of order when the node repairs
+    /// a corrupt configuration entry.
     pub(crate) fn insert(&mut self, index: LogIndex, configuration: Arc<Configuration>) {
         let at = self.0.partition_point(|(set_at, _)| *set_at < index);
         if self.0.get(at).is_none_or(|(set_at, _)| *set_at != index) {
@@ -69,7 +68,7 @@ impl ConfigurationHistory {
         }
     }
 
-    /// Removes the configurations of the entries from `from` on.
+    /// Removes the configurations at or after index `from`.
     pub(crate) fn truncate(&mut self, from: LogIndex) {
         while self.0.len() > 1 && self.0.last().is_some_and(|(set_at, _)| *set_at >= from) {
             self.0.pop();

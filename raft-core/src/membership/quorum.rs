@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use crate::types::NodeId;
 
-/// The result of an election, according to the answers so far.
+/// The result of an election, based on the responses so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum VoteResult {
     /// A quorum has granted its votes.
@@ -22,10 +22,9 @@ pub enum VoteResult {
 /// needs a majority of `outgoing`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Quorum {
-    /// All voters, or only the voters of the new configuration if this configuration is joint. The ids
-    /// ascend.
+    /// The voters, sorted by id. In a joint configuration, only the new voters.
     pub incoming: Vec<NodeId>,
-    /// The voters of the old configuration if this configuration is joint, otherwise empty. The ids ascend.
+    /// The old voters of a joint configuration, sorted by id. Empty if the configuration is not joint.
     pub outgoing: Vec<NodeId>,
 }
 
@@ -36,7 +35,7 @@ impl Quorum {
         self.incoming.binary_search(&id).is_ok() || self.outgoing.binary_search(&id).is_ok()
     }
 
-    /// Returns the voters of both sets in ascending order, each of them once.
+    /// Returns the union of both voter sets, sorted by id.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
         let mut all: Vec<_> = self.incoming.iter().chain(&self.outgoing).copied().collect();
@@ -76,8 +75,7 @@ impl Quorum {
         }
     }
 
-    /// Returns the state of a vote. `answer` returns whether one voter has granted its vote, or `None` if the
-    /// voter has not answered.
+    /// Tallies a vote. `answer` returns whether a voter granted its vote, or `None` if it has not responded.
     pub fn vote(&self, mut answer: impl FnMut(NodeId) -> Option<bool>) -> VoteResult {
         let mut majority = |voters: &[NodeId]| {
             let (mut granted, mut open) = (0, 0);

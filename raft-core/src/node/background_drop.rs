@@ -1,7 +1,7 @@
-//! Drops a node on its own thread, even if the node's task is aborted.
+//! Drops a node on a dedicated thread, even if the node's task is aborted.
 //!
-//! Dropping a snapshot store waits for its thread. If that thread is inside an async database driver, it in turn waits
-//! for the runtime, so the wait must not block the runtime.
+//! Dropping a snapshot store joins its thread. That thread may be waiting for the runtime inside an async database
+//! driver, so dropping the store on the runtime could deadlock.
 
 use std::thread;
 
@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 pub(super) struct BackgroundDrop<T: Send + 'static> {
-    /// The sender is dropped after the value.
+    /// Tuple order matters: the value is dropped first, and dropping the sender then signals completion.
     inner: Option<(T, oneshot::Sender<()>)>,
     runtime: Handle,
 }
@@ -30,7 +30,7 @@ impl<T: Send + 'static> Drop for BackgroundDrop<T> {
     fn drop(&mut self) {
         let inner = self.inner.take();
         let runtime = self.runtime.clone();
-        // `spawn_blocking` would drop the value in place while the runtime shuts down.
+        // Use a plain thread, because during runtime shutdown `spawn_blocking` would drop the value on this thread.
         _ = thread::Builder::new().name("raft-drop".into()).spawn(move || {
             let _context = runtime.enter();
             drop(inner);

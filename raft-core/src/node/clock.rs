@@ -12,14 +12,13 @@ const SYSTEM_CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
 const SYSTEM_CLOCK: ClockId = ClockId::Monotonic;
 
-/// The clock `CLOCK_BOOTTIME`. This clock keeps running while the machine is suspended, so a lease expires on
-/// time even across a suspension.
+/// A clock based on `CLOCK_BOOTTIME`, which keeps running while the machine is suspended, so leases still expire on time.
 ///
 /// Systems other than Linux use `CLOCK_MONOTONIC`, which can stop during a suspension. On these systems, do not
 /// enable [leases](crate::Lease) if the machine can be suspended.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
-    /// If set, the clock counts the time of the tokio runtime since this instant instead.
+    /// If set, the clock reports tokio time elapsed since this instant instead of reading the OS clock.
     runtime_since: Option<Instant>,
 }
 
@@ -30,14 +29,14 @@ impl Clock {
         Self { runtime_since: None }
     }
 
-    /// Creates a clock that follows the time of the tokio runtime, which a simulation can pause and advance. Do
-    /// not use it with real time and leases, because it stands still while the machine is suspended.
+    /// Creates a clock based on tokio's time, which a simulation can pause and advance. Do not use it with leases outside
+    /// a simulation, because it stops while the machine is suspended.
     #[must_use]
     pub fn of_runtime() -> Self {
         Self { runtime_since: Some(Instant::now()) }
     }
 
-    /// Returns the CPU time that the calling thread has used. In a simulation, work takes no time.
+    /// Returns the calling thread's CPU time, or zero in a simulation.
     pub(super) fn thread_time(self) -> Duration {
         match self.runtime_since {
             Some(_) => Duration::ZERO,

@@ -1,4 +1,4 @@
-//! The task of a node: it receives events and requests, passes them to the driver, and answers the callers.
+//! The node's event loop, which passes events and requests to the driver and responds to callers.
 
 use std::future::poll_fn;
 use std::ops::ControlFlow;
@@ -35,7 +35,7 @@ const MAX_BATCH: usize = 4096;
 /// turn, peers may conclude that the node has failed.
 const LONG_TURN: Duration = Duration::from_millis(250);
 
-/// A turn takes no more requests once its proposals have this many bytes, because it copies and checksums them.
+/// Limit on proposal bytes per turn, which bounds the time spent copying and checksumming them.
 const MAX_PROPOSED_BYTES: usize = 2 << 20;
 
 /// The input that starts a turn.
@@ -55,10 +55,10 @@ pub(super) struct EventLoop<L, T, S, M: StateMachine> {
     /// The newest background job.
     job: Option<JoinHandle<()>>,
     last_ticket: u64,
-    /// The buffer into which `finish_turn` drains the driver's outcomes. It is a field to reuse its memory.
+    /// Scratch buffer for the driver's outcomes, reused by `finish_turn` to avoid allocations.
     outcomes: Vec<Outcome<M::Reply>>,
     proposals: HashMap<Ticket, ProposalDone<M>>,
-    /// The size of the proposals of this turn.
+    /// The bytes proposed in this turn.
     proposed_bytes: usize,
     reads: Reads<M>,
     transfers: HashMap<Ticket, oneshot::Sender<Result<NodeId, TransferError>>>,
@@ -131,7 +131,7 @@ where
     pub(super) async fn run(&mut self) -> Result<(), Halt> {
         let result = self.run_until_stopped().await;
         self.refuse_all().await;
-        // The next start needs the files of a state on disk, and a job still has them open.
+        // Wait for any running job to close the on-disk state's files, so that a restart can open them.
         if let Some(job) = self.job.take().filter(|_| self.driver.state_is_on_disk()) {
             drop(job.await);
         }
@@ -158,9 +158,8 @@ where
             if has_paused && timer.is_elapsed() {
                 self.metrics.delay.record(timer.deadline().elapsed());
             }
-            // The runtime serves the sockets only while this task is suspended. A busy task, for example
-            // during a long log replay, never suspends above. It yields here instead, so that heartbeats are
-            // not delayed.
+            // The runtime polls sockets only while this task is suspended, and a busy task (during a long log replay, for
+            // example) never suspends above. Yield explicitly so that heartbeats are not delayed.
             if !has_paused {
                 yield_now().await;
             }
@@ -185,7 +184,7 @@ where
             self.warn_of_long_turn(ended.saturating_since(now), applied);
             let until_deadline = self.driver.next_deadline().saturating_since(ended);
             is_due = has_reads || until_deadline.is_zero();
-            // The wait is at most an hour, because the driver's deadline can be too distant for the timer.
+            // Cap the wait at one hour, because the driver's deadline can exceed the timer's range.
             let deadline = Instant::now() + until_deadline.min(Duration::from_secs(3600));
             // Resetting the timer can cost a system call, so a running timer is reset only for an earlier
             // deadline. If the deadline is later, the timer fires early, which costs one idle iteration.
@@ -196,8 +195,8 @@ where
         Ok(())
     }
 
-    /// The term in which this node leads. A node cannot win another election before the batch of this turn is
-    /// appended, because its vote must become durable first.
+    /// The current term, if this node is the leader. Proposals checked against it cannot be appended in a later term:
+    /// winning another election requires a durable vote, which cannot happen before this turn's batch is appended.
     fn leading_term(&self) -> Option<Term> {
         let raft = self.driver.raft();
         (raft.role() == RoleName::Leader).then(|| raft.hard_state().current_term)
@@ -246,7 +245,7 @@ where
         ControlFlow::Continue(())
     }
 
-    /// Handles the inputs that are already queued, so that they share one flush and one disk sync.
+    /// Handles the inputs that are already queued, so that they share one flush and one fsync.
     fn take_more(&mut self, now: Time) -> ControlFlow<()> {
         for _ in 0..MAX_BATCH {
             let Ok(event) = self.events.log.try_recv() else { break };
@@ -258,8 +257,8 @@ where
             // `now`, the old time could make an expired lease look valid for a follower's read request.
             self.handle(Event::Transport(event));
         }
-        // Events of the snapshot store are rare. Each batch takes all that are waiting, so that a flood of
-        // log or network events cannot delay them.
+        // Snapshot events are rare, so drain them all in each batch. A flood of log or network events then cannot starve
+        // them.
         while let Ok(event) = self.events.snapshots.try_recv() {
             self.driver.handle(now, Event::Snapshot(event));
         }
@@ -348,18 +347,17 @@ where
         match (&reader, consistency) {
             (Reader::Ahead(_), _) => self.driver.read_ahead(now, ticket),
             (_, Consistency::Linearizable) => self.driver.read(now, ticket, ReadProof::Quorum),
-            // Reads the clock again: if the process was suspended since `now`, the lease may be over.
+            // Read the clock again: if the process was suspended after `now`, the lease may have expired.
             (_, Consistency::Lease) => self.driver.read(self.clock.now(), ticket, ReadProof::Lease),
             (_, Consistency::Serializable) => return self.reads.push_ready(reader),
         }
         self.reads.push_unconfirmed(ticket, reader);
     }
 
-    /// Publishes the node's state to its observers, and answers the callers whose requests are complete.
-    /// Returns whether reads remain for the next turn.
+    /// Publishes the node's state to observers and responds to completed requests. Returns whether reads remain for the
+    /// next turn.
     fn finish_turn(&mut self) -> bool {
-        // The node publishes the new state before it answers the callers. Otherwise a caller could receive
-        // its answer and then observe an older state.
+        // Publish before responding, or a caller could receive its response and then observe an older state.
         self.publish();
         self.report_transfer();
         let mut outcomes = std::mem::take(&mut self.outcomes);
@@ -380,7 +378,7 @@ where
             }
         }
         self.outcomes = outcomes;
-        // A failed apply can leave a part of an entry in the state.
+        // Serve no reads after a halt, because a failed apply can leave an entry partially applied.
         let has_reads = self.driver.halt().is_none() && self.reads.answer(&self.driver, self.clock);
         if let Some(job) = self.driver.take_state_job() {
             self.spawn_state_job(job);
@@ -404,7 +402,7 @@ where
         has_reads
     }
 
-    /// Tells the operator why the leader has started a transfer without a request.
+    /// Logs the reason for a new automatic leadership transfer.
     fn report_transfer(&mut self) {
         let last = self.driver.raft().last_automatic_transfer();
         if std::mem::replace(&mut self.reported_transfer, last) != last
@@ -451,7 +449,7 @@ where
         self.applied.send_if_modified(|current| std::mem::replace(current, applied) != applied);
     }
 
-    /// Answers all waiting callers with an error.
+    /// Fails all pending requests.
     async fn refuse_all(&mut self) {
         self.requests.close();
         // `recv` also waits for callers that have reserved a slot in the queue but not yet sent a request.

@@ -1,4 +1,4 @@
-//! Sends requests to the task of a node, and returns the results.
+//! The handle through which an application sends requests to a node's task.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -21,7 +21,7 @@ use crate::state_machine::StateMachine;
 use crate::time::Time;
 use crate::types::{ClusterId, EntryId, LogIndex, NodeId, Term};
 
-/// A read cannot change the state, so the node can continue after its panic.
+/// Catches a panic in a read closure. Reads cannot modify the state, so the node can safely continue.
 fn caught<R>(look: impl FnOnce() -> R) -> std::thread::Result<R> {
     catch_unwind(AssertUnwindSafe(look))
 }
@@ -65,8 +65,7 @@ pub enum Consistency {
     /// [`Options::lease`](crate::Options::lease) must be set. The read can return stale data if the
     /// conditions of [`Lease`](crate::Lease) are not met.
     Lease,
-    /// The result reflects the entries that this node has applied. The result can be stale, because the node
-    /// asks no other node.
+    /// The result reflects the entries that this node has applied. It can be stale, because no other node is contacted.
     Serializable,
 }
 
@@ -89,7 +88,7 @@ pub struct Observation {
     /// Whether this node knows that the configuration is committed. If the configuration is not committed,
     /// the previous one can take effect again.
     pub configuration_committed: bool,
-    /// On a leader: the node to which it transfers leadership.
+    /// On a leader: the target of the leadership transfer in progress.
     pub transferring_to: Option<NodeId>,
     #[doc(hidden)]
     #[deprecated(note = "use `transferring_to`")]
@@ -102,7 +101,7 @@ pub struct Observation {
     pub state_is_lost: bool,
 }
 
-/// Why a transfer of leadership has failed.
+/// Why a leadership transfer failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TransferLeadershipError {
@@ -137,9 +136,9 @@ pub struct NodeStatus {
     pub next_snapshot_bytes: u64,
     /// The number of failed attempts to write a snapshot since the newest one was published.
     pub failed_snapshots: u64,
-    /// The reason for the last of these failures.
+    /// The error from the most recent attempt counted in `failed_snapshots`.
     pub snapshot_failure: Option<String>,
-    /// Whether a snapshot is taken, and the store has not finished it yet.
+    /// Whether the store is currently writing a snapshot.
     pub is_creating_snapshot: bool,
 }
 
@@ -150,7 +149,7 @@ pub(super) type ReadAheadDone<M> = Box<dyn FnOnce(Result<(&M, &[Block]), ReadErr
 
 /// A request from a handle to the task of the node.
 pub(super) enum Request<M: StateMachine> {
-    /// A proposal, with the time at which the caller submitted it, and the only term in which it may be appended.
+    /// A proposal, with its submission time and, optionally, the term in which it must be appended.
     Propose(Time, Option<Term>, Command, ProposalDone<M>),
     Read(Consistency, ReadDone<M>),
     ReadAhead(ReadAheadDone<M>),
@@ -221,8 +220,8 @@ impl<M: StateMachine> NodeHandle<M> {
         outcome.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Changes the members. Either all of `changes` take effect, or none. The result is the id of the first
-    /// configuration entry that the change appends.
+    /// Applies `changes` to the membership atomically. The result is the id of the first configuration entry that the
+    /// change appends.
     ///
     /// Returns when the change is complete. A change that needs a joint configuration is complete when the
     /// configuration after the joint one is committed. After the change is complete, no crash can restore an
@@ -235,7 +234,7 @@ impl<M: StateMachine> NodeHandle<M> {
         self.change_members_with(changes, ExtraChange::default()).await
     }
 
-    /// Like [`change_members`](Self::change_members), with a condition and notes.
+    /// Like [`change_members`](Self::change_members), with the additional options in [`ExtraChange`].
     ///
     /// # Errors
     /// The errors of [`change_members`](Self::change_members).
@@ -314,9 +313,8 @@ impl<M: StateMachine> NodeHandle<M> {
         results
     }
 
-    /// Like [`propose`](Self::propose), but passes the result to `done`. `done` is called exactly once, and
-    /// must be fast, because the node's task waits for it. The returned future waits only if the queue of the
-    /// node is full.
+    /// Like [`propose`](Self::propose), but passes the result to `done`, which is called exactly once and must be fast
+    /// because it blocks the node's task. The returned future waits only if the request queue is full.
     pub fn submit(
         &self,
         command: Command,
@@ -325,8 +323,9 @@ impl<M: StateMachine> NodeHandle<M> {
         self.send(Request::Propose(self.clock.now(), None, command, Box::new(done)))
     }
 
-    /// Like [`submit`](Self::submit), but fails with [`ProposeError::NotLeader`] unless this node leads in `term`.
-    /// So a node that has applied an entry of a later term has applied the command, or never will.
+    /// Like [`submit`](Self::submit), but fails with [`ProposeError::NotLeader`] unless this node is the leader in
+    /// `term`. Once a node applies an entry from a later term, the command has therefore either been applied or never
+    /// will be.
     pub fn submit_in_term(
         &self,
         term: Term,
@@ -352,8 +351,8 @@ impl<M: StateMachine> NodeHandle<M> {
         Submitted::done()
     }
 
-    /// Calls `look` with the applied state, and returns what `look` returns. `look` must be fast, because the
-    /// node's task waits for it. A panic in `look` continues in the caller, and the node keeps running.
+    /// Calls `look` with the applied state and returns its result. `look` must be fast because it blocks the node's task.
+    /// If it panics, the panic propagates to the caller and the node keeps running.
     ///
     /// A linearizable read waits until this node has applied all entries that the read depends on. On a node
     /// whose disk hangs, the read can wait indefinitely. For a deadline, wrap the call in a timeout.
@@ -373,8 +372,8 @@ impl<M: StateMachine> NodeHandle<M> {
         looked(outcome).await
     }
 
-    /// Like [`read`](Self::read), but passes the state and the last applied entry to `done`. `done` is called
-    /// exactly once, and must be fast, because the node's task waits for it.
+    /// Like [`read`](Self::read), but passes the state and the last applied entry to `done`, which is called exactly once
+    /// and must be fast because it blocks the node's task.
     pub fn submit_read(
         &self,
         consistency: Consistency,
@@ -383,9 +382,9 @@ impl<M: StateMachine> NodeHandle<M> {
         self.send(Request::Read(consistency, Box::new(done)))
     }
 
-    /// Like a linearizable [`read`](Self::read), but need not wait for a long entry. `look` gets the applied state,
-    /// and committed entries that follow it. Together they contain every write that was committed before this
-    /// call. So a result is linearizable if those entries cannot change it.
+    /// Like a linearizable [`read`](Self::read), but does not wait for slow entries to be applied. `look` receives the
+    /// applied state and the committed entries not yet applied, which together include every write committed before this
+    /// call. Its result is linearizable if those entries cannot affect it.
     ///
     /// The call still waits if the state machine has no [copy for reads](StateMachine::copy_for_reads), or if the
     /// entries exceed [`Options::max_applying_bytes`](crate::Options::max_applying_bytes).
@@ -404,11 +403,11 @@ impl<M: StateMachine> NodeHandle<M> {
         looked(outcome).await
     }
 
-    /// Calls `look` on a background thread, with the state and its last entry. `look` may take long: entries and other
-    /// reads wait for it, but heartbeats do not. A panic in `look` continues in the caller.
+    /// Calls `look` on a background thread with the state and its last applied entry. `look` may be slow: it delays
+    /// entries and other reads, but not heartbeats. If it panics, the panic propagates to the caller.
     ///
-    /// The call waits until the entry `at` is applied, and asks no other node. The state ends exactly at that entry,
-    /// unless the entry is already applied, or a snapshot skips it.
+    /// Waits until entry `at` is applied, without contacting other nodes. `look` sees the state as of exactly that entry,
+    /// unless the entry was already applied or a snapshot skips over it.
     ///
     /// # Errors
     /// [`ReadError`]: the node has lost its snapshot or has stopped.
@@ -456,7 +455,7 @@ impl<M: StateMachine> NodeHandle<M> {
         *self.applied.borrow()
     }
 
-    /// Returns a receiver for changes of the role, the term, the leader and the configuration of this node.
+    /// Returns a receiver that watches this node's role, term, leader and configuration.
     #[must_use]
     pub fn observe(&self) -> watch::Receiver<Observation> {
         self.observed.clone()
@@ -475,9 +474,9 @@ impl<M: StateMachine> NodeHandle<M> {
         status.await.ok()
     }
 
-    /// Runs housekeeping on the state machine, such as defragmenting its memory, on the node's task. `step` must be
-    /// short, and must change nothing that entries, reads or snapshots can see. Returns `None` while a background job
-    /// has the state machine, and if the node has stopped.
+    /// Runs state machine housekeeping, such as memory defragmentation, on the node's task. `step` must be fast and have
+    /// no effect visible to entries, reads or snapshots. Returns `None` if a background job owns the state machine or the
+    /// node has stopped.
     #[doc(hidden)]
     pub async fn maintain<R: Send + 'static>(
         &self,
@@ -510,12 +509,12 @@ impl<M: StateMachine> NodeHandle<M> {
     }
 }
 
-/// Sends a result to a caller. Does nothing if the caller no longer waits.
+/// Sends a result to a caller, unless the caller has stopped waiting.
 pub(super) fn answer<T>(asker: oneshot::Sender<T>, value: T) {
     let _ = asker.send(value);
 }
 
-/// Answers a request with an error, because the node has stopped.
+/// Fails a request because the node has stopped.
 pub(super) fn refuse<M: StateMachine>(request: Request<M>) {
     match request {
         Request::Propose(_, _, _, done)

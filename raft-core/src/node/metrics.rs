@@ -15,15 +15,14 @@ const SLOW_WRITE: Duration = Duration::from_millis(500);
 /// The minimum time between two logged warnings about slow writes.
 const QUIET: Duration = Duration::from_secs(5);
 
-/// What a node has measured since it started. `queue`, `disk`, `quorum` and `apply` measure four successive
-/// stages of each write that the node proposed as the leader. Their sum is the latency of the write.
+/// A node's metrics since startup. `queue`, `disk`, `quorum` and `apply` measure four successive stages of each write
+/// that the node proposed as leader. Their sum is the write latency.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Metrics {
     /// How often the node has followed a new leader, or become the leader itself.
     pub leader_changes: Counter,
-    /// How often the node, as the leader, has found that a peer has lost entries that the peer had
-    /// acknowledged.
+    /// How often this node, as leader, detected that a peer had lost acknowledged entries.
     pub peer_losses: Counter,
     /// How often the node has started to transfer its leadership because its disk was slow.
     pub slow_disk_transfers: Counter,
@@ -48,7 +47,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// The longest time in [`turn`](Self::turn).
+    /// The maximum duration recorded in [`turn`](Self::turn).
     #[must_use]
     pub fn longest_turn(&self) -> Duration {
         Duration::from_nanos(self.longest_turn_nanos.load(Ordering::Relaxed))

@@ -1,6 +1,6 @@
 //! Queues a node's pending reads, and serves a bounded number in each *turn* (iteration) of the event loop.
 //!
-//! The applied state only advances. So a read keeps its consistency if it runs in a later turn.
+//! Deferring a read to a later turn preserves its consistency, because the applied state only advances.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use crate::state_machine::StateMachine;
 use crate::storage::{LogStore, SnapshotStore};
 use crate::transport::Transport;
 
-/// The maximum time and number of the reads that one turn takes from one queue.
+/// Per-turn limits on the time spent and the reads served, for each queue.
 const TIME_PER_TURN: Duration = Duration::from_millis(2);
 const READS_PER_TURN: usize = 4096;
 
-/// The node refuses a read if its queue has this length.
+/// The queue length at which new reads are rejected.
 const MAX_READY: usize = 1 << 16;
 
-/// The caller of a read.
+/// A read's completion callback.
 pub(super) enum Reader<M> {
     Applied(ReadDone<M>),
     Ahead(ReadAheadDone<M>),
@@ -40,9 +40,9 @@ impl<M> Reader<M> {
 }
 
 pub(super) struct Reads<M> {
-    /// The reads that wait for their outcome from the driver.
+    /// Reads waiting for the driver to confirm them.
     unconfirmed: HashMap<Ticket, Reader<M>>,
-    /// The reads that need only the state.
+    /// Reads that can be served as soon as the state is available.
     ready: VecDeque<ReadDone<M>>,
     ready_ahead: VecDeque<ReadAheadDone<M>>,
     failed: VecDeque<(Reader<M>, ReadError)>,
@@ -58,7 +58,7 @@ impl<M: StateMachine> Reads<M> {
         }
     }
 
-    /// Refuses a new read if too many reads wait for a turn.
+    /// Rejects a new read if too many are already queued.
     pub(super) fn admit(&self, reader: &Reader<M>) -> Result<(), ReadError> {
         let ready = match reader {
             Reader::Applied(_) => self.ready.len(),
@@ -79,7 +79,7 @@ impl<M: StateMachine> Reads<M> {
         }
     }
 
-    /// Records the driver's outcome of a read.
+    /// Moves a read to the ready or failed queue, according to the driver's result.
     pub(super) fn decide(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
         let Some(reader) = self.unconfirmed.remove(&ticket) else { return };
         match result {
@@ -88,7 +88,7 @@ impl<M: StateMachine> Reads<M> {
         }
     }
 
-    /// Answers the reads of one turn. Returns whether more reads could be answered now.
+    /// Serves reads up to the per-turn limits. Returns whether more are ready.
     pub(super) fn answer(
         &mut self,
         driver: &Driver<impl LogStore, impl Transport, impl SnapshotStore, M>,
@@ -114,7 +114,7 @@ impl<M: StateMachine> Reads<M> {
     }
 }
 
-/// Passes the items of one turn to `answer`. Returns whether items remain.
+/// Passes queued items to `answer`, up to the per-turn limits. Returns whether any remain.
 fn take_some<T>(queue: &mut VecDeque<T>, clock: Clock, mut answer: impl FnMut(T)) -> bool {
     if queue.is_empty() {
         return false;

@@ -1,4 +1,4 @@
-//! Defines the future that completes when a request is in the queue of the node's task.
+//! A future that completes once a request is queued for the node's task.
 
 use std::fmt;
 use std::pin::Pin;

@@ -3,7 +3,8 @@
 //! Reading a thread's CPU time takes a system call, which costs as much as a short turn. Short turns are therefore
 //! measured in elapsed time, and consecutive turns share one CPU time reading.
 //!
-//! Invariant (upper bound): a result is at least the CPU time of its turn, and at most [`PRECISION`] more.
+//! Invariant (upper bound): a measurement never understates a turn's CPU time, and overstates it by at most
+//! [`PRECISION`].
 
 use std::thread::{self, ThreadId};
 use std::time::Duration;
@@ -16,7 +17,7 @@ const PRECISION: Duration = Duration::from_millis(1);
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     at: Time,
-    /// A runtime can move the node's task to another thread between two turns.
+    /// Recorded because the runtime can move the node's task to another thread between turns.
     thread: ThreadId,
     used: Duration,
 }
@@ -26,7 +27,7 @@ pub(super) struct TurnTimer {
     last: Option<Reading>,
 }
 
-/// A running turn. It must end on the thread on which it has begun.
+/// A turn in progress. It must end on the thread that started it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Turn {
     began: Time,

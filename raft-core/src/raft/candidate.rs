@@ -1,5 +1,5 @@
-//! A candidate or pre-candidate runs one campaign: it requests votes, repeats the request, and counts the
-//! answers. `[Raft Figure 2, Candidates]`
+//! A candidate or pre-candidate runs one campaign: it requests votes, retries, and tallies the responses. `[Raft Figure
+//! 2, Candidates]`
 
 #[cfg(feature = "testing")]
 mod fingerprint;
@@ -29,9 +29,8 @@ pub(super) struct PreCandidate {
 #[derive(Clone, Debug)]
 pub(super) struct Campaign {
     request: RequestVote,
-    /// The answers so far: each voter, and whether it has granted the vote. A voter that has refused can
-    /// still grant its vote later. A refusal never replaces a granted vote, because a voter does not take its
-    /// vote back.
+    /// Whether each voter that has responded granted its vote. A refusal can later become a grant, but not the reverse,
+    /// because votes are never retracted.
     answers: Vec<(NodeId, bool)>,
     /// When to repeat the request. `[Raft §5.1]`: "Servers retry RPCs if they do not receive a response in a
     /// timely manner".
@@ -74,8 +73,8 @@ impl Campaign {
             return;
         }
         self.ask_again_at = server.now + server.options.heartbeat_interval;
-        // A candidate holds back its first requests until its vote for itself is durable. Until then, it has
-        // sent no request that it could repeat.
+        // The initial requests are held until the candidate's own vote is durable, so there is nothing to retry before
+        // then.
         if server.vote_is_durable() {
             self.ask_all(server);
         }
@@ -105,7 +104,7 @@ impl Campaign {
         self.answers.iter().find(|(id, _)| *id == voter).map(|(_, granted)| *granted)
     }
 
-    /// Whether a quorum of voters has granted the vote. Answers of nodes that are not voters do not count.
+    /// Whether a quorum has granted its vote. Responses from non-voters are ignored.
     pub(super) fn has_won(&self, server: &Server) -> bool {
         let quorum = server.configuration().map(|members| members.quorum());
         quorum.is_some_and(|quorum| quorum.vote(|voter| self.answer_of(voter)) == VoteResult::Won)

@@ -29,8 +29,7 @@ pub enum Effect {
     /// Apply these committed entries. They directly follow those of the previous `Apply` or `Restore`.
     /// [`Input::Applied`](crate::Input::Applied) reports when the entries are applied.
     Apply(Blocks),
-    /// Replace the state of the state machine by the newest published snapshot. The value is the last entry
-    /// of that snapshot.
+    /// Load the newest published snapshot into the state machine. The value is the snapshot's last entry.
     Restore(EntryId),
     /// Allow the log store to remove old entries.
     Compact {
@@ -75,18 +74,16 @@ pub enum Effect {
     /// Publish this received snapshot: make it the newest snapshot in the snapshot store.
     /// [`Input::SnapshotPublished`](crate::Input::SnapshotPublished) reports the result.
     PublishSnapshot(SnapshotInfo),
-    /// Report a damaged entry of this node's log to the operator. The node gets the entry again from another
-    /// member.
+    /// Report a corrupt entry in this node's log to the operator. The node refetches the entry from another member.
     LogDamaged {
-        /// The index of the damaged entry.
+        /// The index of the corrupt entry.
         index: LogIndex,
-        /// The error of the log store, which describes the damage and its location.
+        /// The log store's error, which describes the corruption and its location.
         reason: StoreError,
     },
-    /// Report to the operator that a peer lacks entries that it has acknowledged. The peer's disk has lost or
-    /// damaged durable writes, or the peer was started from an old copy of its data directory. The leader sends
-    /// the entries again. Until they arrive, committed entries may exist on less than a majority of the
-    /// voters.
+    /// Report to the operator that a peer is missing entries that it acknowledged. Either its disk lost or corrupted
+    /// durable writes, or it was started from an old copy of its data directory. The leader resends the entries. Until
+    /// they arrive, committed entries may be stored on fewer than a majority of the voters.
     ///
     /// If the transport reorders or duplicates messages, a delayed rejection of an AppendEntries can cause a
     /// false report.

@@ -24,8 +24,8 @@ use crate::time::Time;
 use crate::types::{EntryId, HardState, NodeId, Term};
 
 impl Raft {
-    /// The election timer has expired. If the node may campaign, it starts a campaign. Otherwise the node
-    /// ends its campaign, or forgets its leader and refuses the reads that wait for this leader. `[Raft §5.2]`
+    /// Handles an election timeout by starting a campaign. If the node is not allowed to campaign, it instead abandons
+    /// any current campaign, or forgets its leader and fails the reads forwarded to that leader. `[Raft §5.2]`
     pub(super) fn election_timeout(&mut self) {
         self.server.restart_election_timer();
         self.server.request_repair();
@@ -40,7 +40,7 @@ impl Raft {
             follower.leader = None;
             follower.refuse_reads(&mut self.server);
         } else {
-            // A campaign must end, because its repeated requests keep the voters from campaigning.
+            // Abandon the campaign, or its retried requests would keep the other voters from campaigning.
             self.become_follower(self.server.hard_state.current_term, None);
         }
     }
@@ -147,9 +147,9 @@ impl Raft {
     /// Whether this node is a pre-candidate that must give up its campaign in favour of `rival`. It must if
     /// the rival has a more up-to-date log, or an equally up-to-date log and a greater id.
     ///
-    /// When a leader fails, several nodes can ask for pre-votes at the same moment. Without this rule, these
-    /// nodes would often split the vote. The rule applies only while the node remembers that leader, which it
-    /// forgets when it gives up. Otherwise a rival that receives no answers could end every campaign.
+    /// When a leader fails, several nodes can request pre-votes at once, and without this tie-break they would often
+    /// split the vote. A node yields only once per failed leader, because yielding clears `follower.leader`. Otherwise a
+    /// rival that can send but not receive could abort every campaign.
     fn yields_to(&self, rival: NodeId, last_entry: EntryId) -> bool {
         let own = (self.server.terms.last(), self.server.id);
         let Role::PreCandidate(candidate) = &self.role else { return false };
@@ -179,10 +179,10 @@ impl Raft {
             || leader_contact.is_some_and(|at| *now < at + options.election_timeout)
     }
 
-    /// Handles the report that the process of `peer` seems to have ended. If `peer` is the leader, this node
-    /// asks for pre-votes without waiting for the election timeout. Another voter can grant the pre-vote once
-    /// its own transport also reports that the leader is gone. If the leader may still hold a lease, the node
-    /// delays its campaign until `refuses_votes_until`, when that lease has expired.
+    /// Handles a report that `peer`'s process appears to have exited. If `peer` is the leader, this node requests
+    /// pre-votes without waiting for the election timeout. Other voters can grant them once their own transports report
+    /// the leader gone. If the leader may still hold a lease, the campaign is delayed until the lease expires at
+    /// `refuses_votes_until`.
     pub(super) fn on_gone(&mut self, peer: NodeId) {
         let follows = matches!(&self.role, Role::Follower(follower) if follower.leader == Some(peer));
         if !follows {
@@ -205,8 +205,8 @@ impl Raft {
         let RequestVoteResponse { term, granted, pre } = response;
         let current_term = self.server.hard_state.current_term;
         if pre && granted {
-            // A response that grants a pre-vote carries the term of the request. An answer to an older
-            // request has an earlier term, and does not count.
+            // A granted pre-vote carries the request's term. Ignore responses to older requests, which carry an earlier
+            // term.
             if term == current_term.next() {
                 self.count_vote(from, true, true);
             }
@@ -217,8 +217,8 @@ impl Raft {
         }
     }
 
-    /// Counts the answer of a voter to the current campaign. `pre` is true if the voter answers a request for
-    /// a pre-vote. A candidate counts only votes, and a pre-candidate counts only pre-votes.
+    /// Tallies a voter's response in the current campaign. `pre` marks a pre-vote response. A candidate counts only
+    /// votes, and a pre-candidate only pre-votes.
     fn count_vote(&mut self, from: NodeId, pre: bool, granted: bool) {
         let campaign = self.role.campaign_mut().filter(|campaign| campaign.is_pre() == pre);
         let Some(campaign) = campaign else { return };
@@ -265,7 +265,7 @@ impl Raft {
         }
     }
 
-    /// Ends the current role and refuses its waiting reads. Returns whether the node was the leader.
+    /// Leaves the current role and fails its pending reads. Returns whether the node was the leader.
     fn leave_role(&mut self) -> bool {
         match std::mem::replace(&mut self.role, Role::Follower(Follower::new(None))) {
             Role::Leader(leader) => {

@@ -166,7 +166,7 @@ impl Follower {
         let Self { leader, matched, leader_commit, acknowledged, unanswered, forwarded } = self;
         mixer.option(*leader, Mixer::node);
         mixer.index(*matched);
-        // A commit index through `matched` has already taken effect.
+        // Values of `leader_commit` up to `matched` have already taken effect, so hash them all alike.
         mixer.index(*leader_commit.max(matched));
         mixer.index(*acknowledged);
         // The hash omits `sent_at`, because the follower only echoes this time to the leader.

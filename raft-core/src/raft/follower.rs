@@ -29,19 +29,19 @@ pub(super) struct Follower {
     pub(super) leader: Option<NodeId>,
     /// The index through which this node's log is known to match the log of the current leader.
     pub(super) matched: LogIndex,
-    /// The highest commit index that the current leader has reported. It can arrive before its entries, which
-    /// travel on another lane.
+    /// The highest commit index reported by the current leader. It can be ahead of the received entries, because
+    /// heartbeats and entries are sent separately.
     pub(super) leader_commit: LogIndex,
     /// The match index in the last acknowledgement to the current leader.
     pub(super) acknowledged: LogIndex,
     /// The values that the next acknowledgement must echo to the leader. `None` if no acknowledgement is due.
     pub(super) unanswered: Option<Echo>,
-    /// Reads that wait for a read index from the leader.
+    /// Reads waiting for a read index from the leader.
     pub(super) forwarded: Forwarded,
 }
 
-/// The values that a follower copies from the leader's request into its answer. The leader uses `read_seq` to
-/// confirm its leadership for waiting reads, and `sent_at` to extend its lease.
+/// The values that a follower copies from the leader's request into its response. The leader uses `read_seq` to confirm
+/// its leadership for pending reads, and `sent_at` to extend its lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Echo {
     pub(super) read_seq: u64,
@@ -129,8 +129,8 @@ impl Follower {
 
     /// Acknowledges entries to the leader, if an acknowledgement is due.
     ///
-    /// Invariant (ack-durable): a follower acknowledges entries only when they and the current term are
-    /// durable. Acknowledgements are cumulative: after a disk sync, one of them answers several requests.
+    /// Invariant (ack-durable): a follower acknowledges entries only when they and the current term are durable.
+    /// Acknowledgements are cumulative, so a single one after an fsync can cover several requests.
     pub(super) fn acknowledge(&mut self, server: &mut Server) {
         let (Some(leader), Some(echo)) = (self.leader, self.unanswered) else { return };
         // Enforces invariant `ack-durable`: the current term must be durable.
@@ -143,10 +143,9 @@ impl Follower {
         }
         // Enforces invariant `ack-durable`: `intact_through` is the last entry that is durable and undamaged.
         let match_index = self.matched.min(server.intact_through());
-        // The leader's request is fully answered only when all matched entries, and all repairs of damaged
-        // entries, are durable. Until then, the follower responds only if its match index has advanced. Any
-        // other response would tell the leader nothing new, or would report damage that is already being
-        // repaired.
+        // The request is complete only when all matched entries and all repairs of corrupt entries are durable. Until
+        // then, respond only if the match index has advanced. Any other response would tell the leader nothing new, or
+        // would report corruption that is already being repaired.
         let is_complete = server.writes.durable_last() >= self.matched && !server.damage.is_filling();
         if is_complete || match_index > self.acknowledged {
             self.acknowledged = match_index;
@@ -159,8 +158,8 @@ impl Follower {
 }
 
 impl Server {
-    /// Receiver rules 3 and 4: removes a conflicting entry and all entries after it, and appends the entries
-    /// that the log lacks. If an entry is already in the log but damaged, the leader's copy replaces it.
+    /// Receiver rules 3 and 4: removes a conflicting entry and all entries after it, then appends the new entries. If an
+    /// entry is already in the log but corrupt, the leader's copy replaces it.
     fn accept_block(&mut self, from: NodeId, block: Block) -> Result<(), Halt> {
         let new_from = self.terms.first_mismatch(&block);
         self.fill_holes(&block, new_from)?;
@@ -187,8 +186,8 @@ impl Server {
         self.damage.truncate(from);
     }
 
-    /// Replaces damaged entries by their copies in `block`. `mismatch` is the first entry of `block` that the log
-    /// does not contain.
+    /// Replaces corrupt entries with their copies in `block`. `mismatch` is the first entry in `block` that is not in the
+    /// log.
     pub(super) fn fill_holes(&mut self, block: &Block, mismatch: Option<LogIndex>) -> Result<(), Halt> {
         let known_through = mismatch.map_or(block.last_index(), LogIndex::prev);
         if known_through < block.first_index() {
@@ -212,10 +211,9 @@ impl Server {
     /// term. `read_seq` starts again at 1 in each term. Without this rule, a re-elected leader could mistake
     /// an echo from its earlier term for a confirmation of new reads.
     pub(super) fn refuse_earlier_term(&mut self, from: NodeId) {
-        // Enforces invariant `told-when-durable`: the answer reveals the current term, so this term must be
-        // durable.
+        // Enforces invariant `told-when-durable`: the response reveals the current term, which must be durable first.
         if self.term_is_durable() {
-            // Enforces invariant `echo-in-term`: the answer echoes no values of the outdated message.
+            // Enforces invariant `echo-in-term`: echo nothing from the stale message.
             self.answer_heartbeat(from, Echo::NONE);
         }
     }

@@ -1,4 +1,4 @@
-//! Describes the commands in log entries with the same words as the subcommands of `kvctl`.
+//! Formats the commands in log entries to resemble `kvctl` subcommands.
 
 use kv_client::command::{
     AccessChange, Command, Comparison, Delete, KeyRange, Keys, Operation, PasswordHash, Put, Query,
@@ -132,7 +132,7 @@ pub(super) fn extra(command: ExtraCommand) -> String {
     format!("{verb} the alarm {kind} of member {:016x}", alarm.member)
 }
 
-/// Describes a change of the users and roles, without passwords.
+/// Describes an RBAC change, omitting passwords.
 fn access(change: &AccessChange<PasswordHash>) -> String {
     match change {
         AccessChange::Enable => "auth enable".to_owned(),

@@ -28,7 +28,7 @@ const fn is_intact(log: &Inspection<StdFs>) -> bool {
     log.damage.is_empty() && log.refusals.is_empty()
 }
 
-/// Prints the segments of the log with their ranges of entries, and any corruption.
+/// Prints the log segments with their entry ranges, and any corruption.
 ///
 /// # Errors
 /// The files cannot be read, or the output cannot be written. See [`InspectError`].
@@ -224,8 +224,7 @@ fn print_entry(entry: &EntryRef<'_>, output: Format, out: &mut impl Write) -> Re
     print_row(out, &index.to_string(), &term.to_string(), contents.kind(), &text)
 }
 
-/// Prints one line of the table. The columns have fixed widths, so that the program does not need
-/// the whole log in memory.
+/// Prints one table row. Column widths are fixed so that the log can be streamed instead of loaded into memory.
 fn print_row(
     out: &mut impl Write,
     index: &str,

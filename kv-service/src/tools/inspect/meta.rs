@@ -1,4 +1,4 @@
-//! Prints the identity, the term and the vote of a node, and the members of its cluster.
+//! Prints a node's identity, term, vote and cluster membership.
 
 use std::io::Write;
 use std::path::Path;
@@ -14,8 +14,7 @@ use serde_json::json;
 use super::{InspectError, is_in_use, member_table, members, readable};
 use crate::node::data_dir::{LOG, SNAPSHOTS};
 
-/// Prints the ids, the term and the vote of the node, and the newest configuration in its log and
-/// snapshots.
+/// Prints the node and cluster ids, the term, the vote, and the newest configuration in the log or snapshots.
 ///
 /// # Errors
 /// The files cannot be read, or the output cannot be written. See [`InspectError`].

@@ -1,8 +1,7 @@
-//! Calculates the next configuration for a membership change. A change of one member needs no joint configuration. A
-//! change of several members may first need a joint configuration. `[Raft §6]`, `[Ongaro §4.1, §4.3]`
+//! Computes the next configuration for a membership change. Changing a single member needs no joint configuration;
+//! changing several at once may need one. `[Raft §6]`, `[Ongaro §4.1, §4.3]`
 //!
-//! Invariant (overlap): each quorum of a configuration and each quorum of the next one have a voter in
-//! common.
+//! Invariant (overlap): every quorum of a configuration intersects every quorum of the next configuration.
 //!
 //! Invariant (nested): of two successive configurations, one contains all members of the other. During a
 //! change, the larger of the two therefore lists every node that the leader must replicate to.
@@ -13,8 +12,7 @@ use std::sync::Arc;
 use super::{Configuration, ConfigurationError, Member, MemberRole};
 use crate::types::{LogIndex, NodeId};
 
-/// A change of one member. [`Configuration::changed`] combines several changes: either all of them take
-/// effect, or none.
+/// A change to one member. [`Configuration::changed`] applies several changes atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberChange {
     /// Adds the member. If the node already is a member, replaces its role, name and addresses. The role must
@@ -31,15 +29,15 @@ pub enum MemberChange {
     },
 }
 
-/// Optional settings of a membership change, in addition to its list of [`MemberChange`].
+/// Options that accompany a list of [`MemberChange`]s.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ExtraChange {
-    /// The configuration from which the caller has derived the change. If another configuration is in effect,
-    /// the change fails with [`ChangeError::Outdated`].
+    /// The configuration that the caller based the change on. If a different configuration is in effect, the change fails
+    /// with [`ChangeError::Outdated`].
     pub based_on: Option<Arc<Configuration>>,
-    /// New [notes](Configuration::note) of members, with at most 65,535 bytes each. Binaries that predate this field
-    /// cannot read a configuration with notes, so let a cluster version exclude them first.
+    /// New member [notes](Configuration::note), at most 65,535 bytes each. Binaries that predate this field cannot read a
+    /// configuration with notes, so set notes only once the cluster version rules those binaries out.
     pub notes: BTreeMap<NodeId, Vec<u8>>,
 }
 
@@ -56,7 +54,7 @@ pub enum ChangeError {
         /// The id that is not a member.
         id: NodeId,
     },
-    /// The change names a member twice.
+    /// The change lists the same member twice.
     #[error("node {id} is named twice in one change")]
     NamedTwice {
         /// The id of the member.
@@ -74,7 +72,7 @@ pub enum ChangeError {
         role: MemberRole,
     },
     /// The change would leave no voter.
-    #[error("no voter would be left (expected at least one)")]
+    #[error("no voter would be left")]
     NoVoter,
     /// There would be too many members. Members that are being removed count towards the limit until the
     /// change is complete. Divide the change into several changes.
@@ -123,7 +121,7 @@ pub enum ChangeError {
     /// committed. Retry after a short pause.
     #[error("the leader has not committed an entry of its own term yet")]
     TooEarly,
-    /// The configuration in effect is not [`ExtraChange::based_on`]. Derive the change again.
+    /// The current configuration differs from [`ExtraChange::based_on`]. Recompute the change and retry.
     #[error("the members have changed in the meantime")]
     Outdated,
 }
@@ -133,23 +131,23 @@ impl Configuration {
     /// joint. [`after_joint`](Self::after_joint) then returns the configuration that follows the joint one.
     ///
     /// # Errors
-    /// [`ChangeError`] names the change that is not possible.
+    /// [`ChangeError`] if a change is invalid.
     pub fn changed(&self, changes: &[MemberChange]) -> Result<Self, ChangeError> {
         self.changed_with(changes, &ExtraChange::default())
     }
 
-    /// Like [`changed`](Self::changed), with a condition and notes.
+    /// Like [`changed`](Self::changed), with the additional options in [`ExtraChange`].
     ///
     /// # Errors
-    /// [`ChangeError`] names the change that is not possible.
+    /// [`ChangeError`] if a change is invalid.
     pub fn changed_with(&self, changes: &[MemberChange], extra: &ExtraChange) -> Result<Self, ChangeError> {
         if extra.based_on.as_deref().is_some_and(|base| base != self) {
             return Err(ChangeError::Outdated);
         }
         let (found, limit) = (changes.len(), Self::MAX_MEMBERS);
         if found > limit {
-            // The joint configuration must list every member that a change names, even a removed one. Each
-            // change names a different member, so the configuration would exceed the member limit.
+            // Each change refers to a different member, and the joint configuration must list them all, including removed
+            // members. It would therefore exceed the member limit.
             return Err(ChangeError::TooManyMembers { found, limit });
         }
         let requested = self.requested(changes)?;
@@ -219,7 +217,7 @@ impl Configuration {
         self.check_version(member)
     }
 
-    /// Checks that a member supports the formats of the cluster.
+    /// Checks that a member supports the current cluster version.
     const fn check_version(&self, member: &Member) -> Result<(), ChangeError> {
         let id = member.id;
         let (found, needed) = (member.newest_version, self.cluster_version);

@@ -30,14 +30,13 @@ impl Configuration {
         }
     }
 
-    /// Returns the encoded configuration.
     pub(crate) fn encoded(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
         bytes
     }
 
-    /// Decodes a configuration. `bytes` must contain nothing else.
+    /// Decodes a configuration. Trailing bytes are an error.
     ///
     /// # Errors
     /// [`ConfigurationError`] names the invalid field. The bytes are corrupt, or a newer binary wrote them.
@@ -58,7 +57,7 @@ impl Configuration {
             }
             members.push(member);
         }
-        // Each configuration has only one encoding.
+        // Reject version 2 without notes, so that each configuration has exactly one encoding.
         if version == WITH_NOTES && notes.values().all(Vec::is_empty) {
             return Err(field("layout version", u64::from(version)));
         }
