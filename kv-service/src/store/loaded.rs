@@ -8,19 +8,19 @@ use super::keys::{Keep, Loading};
 use super::snapshot::{Records, Restored};
 use super::{Footprint, RestoreError, State, Stats, Store, format_0};
 
-/// Statistics of a stored state and its full history, including what the load discarded.
+/// Statistics for a stored state and its full history, including data discarded while loading.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Summary {
     pub(crate) stats: Stats,
     pub(crate) footprint: Footprint,
     pub(crate) users: usize,
-    /// The largest size of the live data within the history. Only a load that drops the history measures it.
+    /// The peak size of the live data over the history. Measured only if the history is discarded while loading.
     pub(crate) peak_live: u64,
 }
 
 #[derive(Debug)]
 pub(crate) struct Loaded {
-    /// Empty after [`Keep::Summary`].
+    /// Empty if loaded with [`Keep::Summary`].
     pub(crate) store: Store,
     pub(crate) summary: Summary,
 }
@@ -66,7 +66,7 @@ impl Loaded {
 }
 
 impl Store {
-    /// Has the effect of a client's compaction at the newest revision. Only for the state of a new cluster.
+    /// Compacts at the newest revision, as a client would. Use only when preparing a new cluster's initial state.
     pub(crate) fn compact_to_newest(&mut self) {
         self.state.compact(self.state.keys.revision(), UserId::NONE);
     }

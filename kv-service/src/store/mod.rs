@@ -117,15 +117,13 @@ pub(crate) use upkeep::Preloaded;
 pub use watch::{Changed, Position};
 pub(crate) use watch::{Encoded, Events, Feed};
 
-/// The number of log entries between two saved state hashes. The store saves its state hash at each
-/// log index that is a multiple of this number.
+/// The store saves its state hash at every log index that is a multiple of this interval.
 pub const CHECKPOINT_INTERVAL: u64 = 256;
 
-/// The maximum number of saved state hashes. When the store saves another hash, it removes the
-/// oldest hash.
+/// The maximum number of saved state hashes. The oldest is discarded first.
 pub const CHECKPOINTS_KEPT: usize = 64;
 
-/// A new cluster advances the revision and the log index of its data by at least this number.
+/// The minimum jump in revision and log index when a new cluster starts from existing data.
 pub(crate) const MIN_SKIPPED: u64 = 1_000_000_000;
 
 /// The highest revision or log index that a restore or a recovery accepts. Clients store these numbers as `i64`.
@@ -254,7 +252,7 @@ impl Store {
         self
     }
 
-    /// Returns a copy that can apply entries without an effect on the node.
+    /// Returns a copy that can apply entries without affecting the node.
     pub(crate) fn detached(&self) -> Self {
         Self::with_state(self.state.clone()).with_activity(Arc::default())
     }
@@ -288,8 +286,8 @@ impl Store {
     /// Returns the lowest revision to which the history can be compacted so that at most
     /// `history_bytes` bytes remain. Takes O(log n) for a history of n revisions.
     ///
-    /// From cluster version 2 on, a compaction keeps the changes of its own revision. If even the newest
-    /// changes are too large, the result is the next revision, to which only the leader can compact.
+    /// Since cluster version 2, compacting at a revision keeps that revision's changes. If even the newest revision
+    /// exceeds the limit, this returns the next revision, a compaction target that only the leader may use.
     #[must_use]
     pub fn oldest_revision_within(&self, history_bytes: u64) -> u64 {
         self.state.keys.oldest_revision_within(history_bytes)
@@ -310,8 +308,7 @@ impl Store {
         self.state.keys.sum_at(revision).get()
     }
 
-    /// Returns the saved state hashes, in ascending order of their indexes. A restore of a snapshot
-    /// removes all saved hashes.
+    /// Returns the saved state hashes in log index order. Restoring a snapshot clears them.
     pub fn checkpoints(&self) -> impl ExactSizeIterator<Item = Checkpoint> {
         self.checkpoints.iter().copied()
     }
@@ -326,12 +323,12 @@ impl Store {
         self.state.keys.leases.iter_from(from)
     }
 
-    /// The number of changes of leases since the store was created or restored.
+    /// The number of lease changes since the store was created or restored.
     pub(crate) const fn lease_changes(&self) -> u64 {
         self.state.keys.leases.change_count()
     }
 
-    /// Returns the lease of the change with this number. The store remembers only recent changes.
+    /// Returns the id of the lease affected by change `number`. Only recent changes are retained.
     pub(crate) fn changed_lease(&self, number: u64) -> Option<u64> {
         self.state.keys.leases.changed(number)
     }
@@ -372,8 +369,7 @@ impl Store {
         self.state.keys.leases.key_count(lease) as u64
     }
 
-    /// Returns whether at least one session has had no request since the cluster time `since`, in
-    /// microseconds.
+    /// Whether any session has been idle since the cluster time `since`, in microseconds.
     #[must_use]
     pub fn has_idle_session(&self, since: u64) -> bool {
         self.state.sessions.has_idle(since)
@@ -391,7 +387,7 @@ impl Store {
         cost::is_tiny(&self.state.keys, transaction).then(|| self.read(transaction))
     }
 
-    /// Runs a transaction that changes nothing. Such a transaction needs no log entry.
+    /// Runs a read-only transaction, which needs no log entry.
     ///
     /// # Panics
     /// In debug builds, if the transaction can change the store.
@@ -400,8 +396,8 @@ impl Store {
         self.read_while(transaction, None, &|| true)
     }
 
-    /// Like [`read`](Self::read). With `whole_bytes`, ranges have no pages, and the results can have that length.
-    /// The read stops with a meaningless result when `is_wanted` returns false.
+    /// Like [`read`](Self::read), but aborts with a meaningless result when `is_wanted` returns false. If `whole_bytes`
+    /// is set, ranges are not paginated and the results may total up to that many bytes.
     pub(crate) fn read_while(
         &self,
         transaction: &Transaction<'_>,
@@ -458,14 +454,14 @@ impl Store {
     }
 }
 
-/// What an entry contains for the store.
+/// The decoded payload of a log entry.
 enum Content<'a> {
     Command(Parsed<'a>),
     Extra(Envelope, ExtraCommand),
     Format0(Box<format_0::Entry<'a>>),
-    /// The version in a configuration.
+    /// The cluster version from a configuration entry.
     ClusterVersion(u32),
-    /// Only Raft uses the entry.
+    /// An entry internal to Raft.
     None,
 }
 
@@ -492,8 +488,8 @@ const fn compacts(content: &Content<'_>) -> bool {
     )
 }
 
-/// Returns the number of compacted changes that the store removes from memory after an entry. `compacted` is
-/// their number before the batch, from which the node has estimated the cost of the entry.
+/// Returns how many compacted changes to free after an entry. `compacted` is the number that were waiting to be freed
+/// before the batch, which is what the entry's cost estimate was based on.
 const fn released_by(content: &Content<'_>, compacted: usize) -> usize {
     match content {
         Content::Command(Ok(Entry { command: Command::Compact { .. }, .. })) => match compacted {
@@ -507,7 +503,7 @@ const fn released_by(content: &Content<'_>, compacted: usize) -> usize {
     }
 }
 
-/// Returns the key of a transaction that starts with a put.
+/// If the transaction starts with a put, returns that put's key.
 fn key_of_put<'a>(content: &Content<'a>) -> Option<&'a [u8]> {
     let Content::Command(Ok(Entry { command: Command::Transaction(transaction), .. })) = content else {
         return None;
@@ -541,8 +537,8 @@ impl StateMachine for Store {
             }
             Ok(())
         })?;
-        // A put removes two changes: one for itself, and one for the deletion of its key. So the compacted
-        // changes do not accumulate, although a large deletion removes only a few.
+        // Free two compacted changes per put: one for the put and one for the key's eventual deletion. This keeps
+        // compacted changes from piling up, even though a large deletion frees only a few.
         let added = self.state.keys.count_changes_after(before).min(cost::RELEASED_IN_BACKGROUND);
         self.release(released + 2 * added);
         if let Some(journal) = &self.journal {

@@ -27,8 +27,7 @@ fn distance_to_clock(revision: u64, now_us: u64) -> u64 {
 }
 
 impl Store {
-    /// Replaces the key that signs tokens. The caller uses this method on a copy of a store, so
-    /// that the copy and the original do not accept each other's tokens.
+    /// Replaces the token signing key in a copy of a store, so that the copy and the original reject each other's tokens.
     pub(crate) fn replace_secret(&mut self) {
         if self.state.access.revision() > 0 {
             let mut access = Access::clone(&self.state.access);
@@ -58,8 +57,8 @@ impl Store {
         self.checkpoints = Arc::default();
     }
 
-    /// Prepares the store for a new cluster that continues its revisions. The result is the same on each member.
-    /// If `skipped` is not 0, the revision advances by that number, and the history is removed.
+    /// Prepares the store for a new cluster that continues the existing revision numbering. The result is the same on
+    /// each member. A nonzero `skipped` advances the revision by that amount and discards the history.
     pub(crate) fn continue_in_new_cluster(&mut self, cluster_version: u32, skipped: u64) {
         if self.state.access.revision() > 0 {
             let mut access = Access::clone(&self.state.access);
@@ -68,7 +67,7 @@ impl Store {
         }
         self.state.alarms = Alarms::default();
         self.state.cluster_version = cluster_version;
-        // The ids of leases and sessions are log indexes, and must not repeat.
+        // Lease and session ids are log indexes, so skip ahead to avoid reusing them.
         self.state.applied.0 += MIN_SKIPPED;
         if skipped > 0 {
             self.state.skip_to(self.state.keys.revision() + skipped);
@@ -90,7 +89,7 @@ impl Store {
         state.execute(EntryId::new(Term(1), state.applied), UserId::NONE, command, &rules).outcome
     }
 
-    /// Lets each lease last for at least `time`, or until its next renewal.
+    /// Extends every lease so that at least `time` remains. The next renewal restores its normal TTL.
     pub(crate) fn hold_leases(&mut self, time: Duration) {
         let micros = time.as_micros().min(1 << 62) as u64;
         let end = self.state.cluster_time + micros;

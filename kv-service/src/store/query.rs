@@ -15,7 +15,7 @@ use super::keys::{Keys, Version};
 /// The number of visited keys at which [`Store::quick_range`] stops and returns `None`.
 const QUICK_KEYS: usize = 1000;
 
-/// The maximum keys and bytes of a *tiny* read, which takes less time than a hand-over to another thread.
+/// Key and byte limits for a *tiny* read, which is cheaper to run inline than to hand off to another thread.
 pub(super) const TINY_KEYS: usize = 64;
 pub(super) const TINY_BYTES: usize = 32 << 10;
 
@@ -26,7 +26,7 @@ struct PageSize {
     bytes: usize,
     /// Whether the page includes the record that exceeds `bytes`.
     overshoots: bool,
-    /// The read returns no page if the page would have more bytes than this.
+    /// The read returns `None` if the page would exceed this many bytes.
     refused_above: usize,
     /// The bytes to allocate in advance.
     capacity: usize,
@@ -65,9 +65,8 @@ pub struct Page {
     pub count: u32,
     /// Whether the range contains more keys after this page.
     pub more: bool,
-    /// The number of all keys from the start of the page to the end of the range. The value is 0 if
-    /// the query does not request this number. If the page is not in ascending order of the keys,
-    /// the value is the number of all keys in the range.
+    /// The number of keys from the start of the page to the end of the range, or 0 if the query did not ask for a total.
+    /// For any order other than ascending by key, the whole range is counted.
     pub total: u64,
 }
 
@@ -79,7 +78,7 @@ pub(crate) struct Length {
 }
 
 impl Length {
-    /// The list ends after the record that exceeds `max` bytes.
+    /// Measures `records`, stopping once the total exceeds `max` bytes.
     pub(super) fn of<'a>(records: impl IntoIterator<Item = KeyValue<'a>>, max: usize) -> Self {
         let mut length = Self::default();
         for record in records {
@@ -93,7 +92,8 @@ impl Length {
     }
 }
 
-/// The first keys of a range in the order of a query. Each key needs 8 bytes, and shares its data with the store.
+/// The first keys of a range, in the query's sort order. Each key costs 8 bytes, because its data is shared with the
+/// store.
 #[derive(Debug)]
 pub(crate) struct Sorted {
     versions: Box<[Version]>,
@@ -141,8 +141,8 @@ impl Store {
         self.state.keys.page(query)
     }
 
-    /// Like [`range`](Self::range), for a page of at most `bytes`. If the read `is_quick`, it has the limit of
-    /// [`quick_range`](Self::quick_range).
+    /// Like [`range`](Self::range), but limits the page to `bytes`. If `is_quick` is set, gives up after visiting as many
+    /// keys as [`quick_range`](Self::quick_range) allows.
     pub(crate) fn short_range(&self, query: &RangeQuery, bytes: usize, is_quick: bool) -> Option<Page> {
         let max = if is_quick { QUICK_KEYS } else { usize::MAX };
         self.state.keys.page_within(query, max, PageSize { bytes, capacity: bytes, ..PAGE })
@@ -169,7 +169,7 @@ impl Store {
         if query.order.by == SortBy::Value {
             return None;
         }
-        // A page also visits the key after its last one.
+        // Allow for the one-key lookahead at the end of a page.
         self.state.keys.page_within(query, TINY_KEYS + 2, PageSize { refused_above: TINY_BYTES, ..PAGE })
     }
 
@@ -190,13 +190,13 @@ impl Keys {
         self.page_within(query, usize::MAX, PAGE).expect("the number of keys is less than the limit")
     }
 
-    /// Like [`page`](Self::page), but the page has any number of keys. It is cut only after it exceeds `bytes`.
+    /// Like [`page`](Self::page), but with no cap on the key count. The page is truncated only after it exceeds `bytes`.
     pub(super) fn whole_range(&self, query: &RangeQuery, bytes: usize) -> Page {
         let size = PageSize { keys: u32::MAX, bytes, overshoots: true, ..PAGE };
         self.page_within(query, usize::MAX, size).expect("the number of keys is less than the limit")
     }
 
-    /// The length of [`whole_range`](Self::whole_range), without its memory.
+    /// Measures the result of [`whole_range`](Self::whole_range) without building it.
     pub(super) fn whole_length(&self, query: &RangeQuery, bytes: usize) -> Length {
         let limit = if query.limit == 0 { u32::MAX } else { query.limit } as usize;
         if query.order.by == SortBy::Key {
@@ -231,7 +231,7 @@ impl Keys {
         Some(Page { total, ..page? })
     }
 
-    /// Returns what a query in the order of the keys visits, see [`visited`](Self::visited).
+    /// Scans the query's range in ascending or descending key order. See [`visited`](Self::visited).
     pub(super) fn by_key<'a>(&'a self, query: &'a RangeQuery) -> impl Iterator<Item = Option<&'a Version>> {
         let (range, RangeQuery { after, revision, order, .. }) = (range_of(query), query);
         let mut ascending = (!order.descending).then(|| self.visited(range, after, *revision));
@@ -242,7 +242,7 @@ impl Keys {
         })
     }
 
-    /// Returns the first `count` keys of a query in its order. `count` is at least 1.
+    /// Returns the first `count` matching keys in the query's sort order. `count` must be at least 1.
     fn first_in_order<'a>(&'a self, query: &'a RangeQuery, count: usize) -> Vec<&'a Version> {
         let matches = |version: &&Version| query.bounds.admit(&version.meta());
         if query.order.by == SortBy::Key {
@@ -270,8 +270,7 @@ fn record<'a>(version: &'a Version, query: &RangeQuery) -> KeyValue<'a> {
     if query.keys_only { KeyValue { value: &[], ..pair } } else { pair }
 }
 
-/// Creates a page from the next keys, up to the limits for the number of keys and the size of a
-/// page.
+/// Fills a page from `keys`, up to the key count and byte limits.
 fn fill<'a>(keys: impl Iterator<Item = &'a Version>, query: &RangeQuery, size: PageSize) -> Option<Page> {
     let mut page = Page { records: Vec::with_capacity(size.capacity), ..Page::default() };
     let limit = size.limit(query);
@@ -292,7 +291,7 @@ fn fill<'a>(keys: impl Iterator<Item = &'a Version>, query: &RangeQuery, size: P
     Some(page)
 }
 
-/// Compares keys by the property in `order`. Keys with equal properties are in ascending order.
+/// Compares versions by the sort field in `order`, breaking ties by ascending key.
 fn compare(left: &Version, right: &Version, order: Order) -> Ordering {
     let ascending = match order.by {
         SortBy::Key => left.key().cmp(right.key()),
@@ -304,8 +303,8 @@ fn compare(left: &Version, right: &Version, order: Order) -> Ordering {
     (if order.descending { ascending.reverse() } else { ascending }).then_with(|| left.key().cmp(right.key()))
 }
 
-/// Returns the `count` least of n items in ascending order. `count` is at least 1. Takes O(n + `count` log `count`),
-/// and holds at most twice `count` items.
+/// Returns the `count` smallest of n items in ascending order. `count` must be at least 1. Takes O(n + `count` log
+/// `count`) and buffers at most 2 * `count` items.
 fn least<T: Copy>(
     items: impl Iterator<Item = T>,
     count: usize,

@@ -40,14 +40,13 @@ pub(super) const ACCESS: u8 = 8;
 pub(super) const REPLACED: u8 = 9;
 pub(super) const END: u8 = 255;
 
-/// The version of all records, except for the header from cluster version 2 on.
+/// The version of every record except the header, which uses a higher version in cluster version 2 and later.
 pub(super) const VERSION: u8 = 1;
 
-/// The newest version of the header, which is the format of the snapshot.
+/// The newest header version, which identifies the snapshot format.
 pub(crate) const SNAPSHOT_FORMAT: u8 = 3;
 
-/// The length of the head of a record, in bytes. The head consists of the kind, the version and the
-/// length of the body.
+/// Size of the prefix of each record: kind, version and body length.
 pub(super) const HEAD_BYTES: usize = 6;
 
 /// A short record, which contains only numbers or a key.

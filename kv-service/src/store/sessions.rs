@@ -1,9 +1,9 @@
 //! The client sessions, which ensure that the store applies a command only once, even if the log
 //! contains several copies of it. `[Ongaro §6.3]`
 //!
-//! A client can have up to [`SESSION_WINDOW`] requests in flight. Each request contains its session
-//! and its sequence number. Each request also contains the lowest sequence number whose reply the
-//! client still waits for (`lowest`). The store keeps the replies from that sequence number on.
+//! A client can have up to [`SESSION_WINDOW`] requests in flight. Each request carries its session id, its sequence
+//! number, and `lowest`, the lowest sequence number still awaiting a reply. The store keeps the replies at or above
+//! `lowest`.
 //!
 //! Invariant (apply once): a request with a sequence number below `lowest` is never applied. A
 //! request with a stored reply is not applied again. A reply is removed only when `lowest` is
@@ -13,10 +13,9 @@
 //! `lowest..lowest + SESSION_WINDOW`. This holds because [`SessionTag::check`] refuses a sequence
 //! number that is too far above the tag's own `lowest`, and the session's `lowest` never decreases.
 //!
-//! There are at most [`MAX_SESSIONS`] sessions, and idle sessions end after some time. If the maximum number
-//! of sessions is reached, a new session replaces the session that has been idle the longest. So sessions
-//! that were never closed do not prevent new sessions. If a client uses a removed session, the store refuses
-//! the request with an error, because the request may already be applied.
+//! Idle sessions expire. Once [`MAX_SESSIONS`] are open, a new session evicts the least recently used one, so abandoned
+//! sessions cannot lock out new clients. A request on a removed session is rejected, because it may already have been
+//! applied.
 
 use std::collections::VecDeque;
 
@@ -38,9 +37,9 @@ pub const MAX_SESSIONS: u64 = 20_000;
 
 #[derive(Clone, Debug)]
 pub(super) struct Session {
-    /// The user who has opened the session. Other users cannot use it.
+    /// The user who opened the session. Other users cannot use it.
     pub(super) user: UserId,
-    /// The lowest sequence number whose reply the client still waits for.
+    /// The lowest sequence number for which the client is still awaiting a reply.
     pub(super) lowest: u64,
     /// The cluster time at which the session was last used or opened, in microseconds.
     pub(super) last_active: u64,
@@ -107,7 +106,7 @@ impl Sessions {
         Outcome::SessionOpened { session: id }
     }
 
-    /// Removes the session that was idle for the longest time, if at least `max` sessions are open.
+    /// Evicts the least recently used session if at least `max` sessions are open.
     pub(super) fn evict_at(&mut self, max: u64) {
         if self.len() >= max
             && let Some(idlest) = self.idlest()
@@ -116,8 +115,7 @@ impl Sessions {
         }
     }
 
-    /// Returns the id of the session that was idle for the longest time. Of several such sessions,
-    /// returns the lowest id.
+    /// Returns the id of the least recently used session. Ties go to the lowest id.
     fn idlest(&self) -> Option<u64> {
         let idlest = self.map.iter().min_by_key(|(id, session)| (session.last_active, **id));
         idlest.map(|(&id, _)| id)
@@ -210,9 +208,8 @@ impl Sessions {
         Some(())
     }
 
-    /// Adds a reply from a snapshot to the session with the greatest id. Returns `None` if `id` is
-    /// another session, or if the session already has a reply with the same or a greater sequence
-    /// number.
+    /// Adds a reply from a snapshot. Returns `None` if it is out of order: `id` must be the highest session id so far,
+    /// and `sequence` must be above that session's stored replies.
     pub(super) fn push_reply(&mut self, id: u64, sequence: u64, applied: Applied) -> Option<()> {
         let last = self.map.get_max()?.0;
         let session = self.map.get_mut(&id).map(Arc::make_mut).filter(|_| last == id)?;

@@ -10,7 +10,7 @@
 //! the history, without any lookups. The reader also accepts that version earlier in the stream,
 //! because the result is the same state.
 //!
-//! From format 3 on, the changes of a revision are in the order in which they were made, and can repeat a key.
+//! Since format 3, a revision's changes are stored in execution order, and a key may appear more than once.
 //!
 //! The end record contains the counts of the other records, and the state hash. A restore compares
 //! both with the data that it has read. So a restore either results in exactly the saved state, or
@@ -37,7 +37,7 @@ use super::{Applied, Held, Lease, Loaded, VERSION_3, record};
 /// system calls for small records.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// A copy of the state that does not change, and can be written as a snapshot.
+/// An immutable copy of the state that can be written as a snapshot.
 pub(super) struct View(pub(super) State, pub(super) Option<Held>);
 
 impl SnapshotView for View {
@@ -177,8 +177,7 @@ pub enum RestoreError {
         /// The hash in the end record.
         expected: u128,
     },
-    /// The data after the end record contains bytes other than 0. Only zeros are allowed after the
-    /// end record.
+    /// Nonzero bytes follow the end record. Only zero padding is allowed there.
     #[error("snapshot of entry {index}: found bytes after its end record (expected nothing, or zeros)")]
     TrailingBytes {
         /// The index of the last entry in the snapshot.
@@ -186,14 +185,15 @@ pub enum RestoreError {
     },
 }
 
-/// Whether a cluster can reach these revisions or indexes. The store adds to them without a check for overflow.
+/// Whether these revisions or log indexes are small enough to be genuine. The store increments them without overflow
+/// checks.
 ///
-/// An import and a skip each contribute at most 2^62, and no cluster applies 2^61 entries.
+/// An import and a revision bump each add at most 2^62, and no cluster will ever apply 2^61 entries.
 pub(super) fn are_reachable(counters: &[u64]) -> bool {
     counters.iter().all(|counter| *counter < (1 << 63) + (1 << 61))
 }
 
-/// Decodes the header. Returns a state without keys, and the revision that the complete state has.
+/// Decodes the header. Returns a state without keys, and the revision expected once the restore completes.
 fn header(record: &Record) -> Option<(State, u64)> {
     let (common, more) = record.body.split_at_checked(32).filter(|_| record.kind == record::HEADER)?;
     let [applied, revision, oldest, cluster_time] =
@@ -213,16 +213,15 @@ fn header(record: &Record) -> Option<(State, u64)> {
     (has_its_version && start <= oldest && oldest <= revision).then_some((state, revision))
 }
 
-/// The part of the state that was already read.
+/// A restore in progress.
 pub(super) struct Restored {
     state: State,
     loading: Loading,
-    /// The stored history has the changes after this revision.
+    /// The snapshot's history starts after this revision.
     history_start: u64,
-    /// The revision that the complete state has.
+    /// The revision expected once the restore completes.
     revision: u64,
-    /// The changes of the last revision that was read. The next records can contain more changes of
-    /// this revision.
+    /// The changes read so far for the current revision.
     draft: Draft,
     /// The numbers of keys, changes, leases, sessions and replies that were read.
     counts: [u64; 5],
@@ -274,7 +273,7 @@ impl Restored {
         }
     }
 
-    /// Adds a version that has no record in the stream. The versions must ascend by revision.
+    /// Adds a version supplied from outside the record stream. Versions must be added in revision order.
     pub(super) fn add_version(&mut self, pair: KeyValue<'_>) -> Option<()> {
         let is_change = pair.meta.mod_revision > self.history_start;
         self.counts[usize::from(is_change)] += 1;
@@ -341,7 +340,7 @@ impl Restored {
         }
     }
 
-    /// Adds a version from before the history.
+    /// Adds a version that predates the history.
     fn load(&mut self, pair: KeyValue<'_>) -> Option<()> {
         if pair.meta.mod_revision > self.history_start {
             return None;
@@ -404,7 +403,7 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// The record with its head.
+    /// Encodes the record, including its kind, version and length prefix.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         [&record::head(self.kind, self.body.len()), &self.body[..]].concat()
     }

@@ -37,7 +37,7 @@ pub(super) struct State {
     /// The hash of the encoded `access` field, or 0 if there was never a user.
     pub(super) access_sum: HashSum,
     pub(super) alarms: Alarms,
-    /// Neither snapshots nor the hash contain these counts.
+    /// Local counters, excluded from snapshots and the state hash.
     pub(super) activity: Arc<Activity>,
 }
 
@@ -56,7 +56,8 @@ impl State {
         parsed: &Parsed<'_>,
     ) -> Result<Applied, CommandError> {
         let Entry { envelope, wants_whole_results, is_wide, command } = match parsed {
-            // The snapshots of an earlier version cannot hold the effects of a wide transaction.
+            // Before cluster version 3, snapshots cannot represent a wide transaction (one that may change a key several
+            // times).
             Ok(Entry { is_wide: true, .. }) if self.cluster_version < VERSION_3 => {
                 return Ok(self.reply(Outcome::Malformed));
             }
@@ -108,7 +109,7 @@ impl State {
         self.reply(Outcome::Done)
     }
 
-    /// Starts the next revision of a stored history.
+    /// Starts the next revision when loading a stored history.
     pub(super) fn draft(&self) -> Draft {
         let mut draft = self.keys.draft();
         draft.keeps_order = self.cluster_version >= VERSION_3;
@@ -190,7 +191,7 @@ impl State {
         self.access.is_enabled().then_some(user)
     }
 
-    /// Returns the number of leases that have ended.
+    /// Ends the given leases and returns how many existed.
     fn end_leases(&mut self, leases: &[u64]) -> u64 {
         let (keys_before, leases_before) = (self.keys.len(), self.keys.leases.len());
         self.keys.end_leases(leases);

@@ -6,12 +6,12 @@ use ring::hmac;
 
 use super::Access;
 
-/// Creates a token for a user. The token is valid on all nodes until the user gets a new password.
+/// Creates a token for a user. The token is valid on all nodes until the user's password changes.
 pub(crate) fn token(access: &Access, user: UserId) -> Option<Secret> {
     dated_token(access, user, None)
 }
 
-/// Like [`token`]. A token that can expire contains the time of its login, in seconds since 1970.
+/// Like [`token`], but embeds the login time `issued` (Unix seconds), if given, so that the token can expire.
 pub(crate) fn dated_token(access: &Access, user: UserId, issued: Option<u64>) -> Option<Secret> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret()?);
     let signature = hmac::sign(&key, &signed(access, user, issued)?);
@@ -25,7 +25,7 @@ pub(crate) fn user_of(access: &Access, text: &str) -> Option<UserId> {
     verify(access, text).map(|(user, _issued)| user)
 }
 
-/// Returns the user of a valid token, and the time of the login if the token has one.
+/// Verifies a token and returns its user and, if present, its login time.
 pub(crate) fn verify(access: &Access, text: &str) -> Option<(UserId, Option<u64>)> {
     let (login, signature) = text.split_once('.')?;
     let (user, issued) = match login.split_once('-') {
@@ -44,8 +44,8 @@ pub(crate) fn verify(access: &Access, text: &str) -> Option<(UserId, Option<u64>
     Some((user, issued))
 }
 
-/// Returns the bytes that a token's signature covers: its time, and the id and the name of its user. The name is
-/// included because another user can get the same id after `kvd recover`.
+/// Returns the bytes to sign: user id, user name and login time. The name is included because the id may be reassigned to
+/// another user after `kvd recover`.
 fn signed(access: &Access, user: UserId, issued: Option<u64>) -> Option<Vec<u8>> {
     let name = if user == UserId::CLUSTER { "" } else { access.name(user)? };
     Some(issued.map_or_else(|| encode_head(&(user, name)), |issued| encode_head(&(user, name, issued))))

@@ -21,7 +21,7 @@ use super::Activity;
 use super::keys::{Draft, Keys, Version};
 use super::query::Length;
 
-/// The maximum length of the results of a write with [`LongResults::Whole`], in bytes.
+/// Result size limit for a write under [`LongResults::Whole`], in bytes.
 pub(crate) const MAX_WHOLE_BYTES: usize = 256 << 20;
 
 /// What happens if the results of a transaction are longer than [`MAX_RESULT_BYTES`].
@@ -29,9 +29,9 @@ pub(crate) const MAX_WHOLE_BYTES: usize = 256 << 20;
 pub(super) enum LongResults {
     /// The transaction runs, and returns no results.
     Dropped,
-    /// The transaction changes nothing.
+    /// The transaction is rejected and changes nothing.
     Refused,
-    /// Above this number of bytes, the transaction changes nothing. Ranges have no pages.
+    /// Results are returned in full, without pagination, up to this many bytes. Beyond that, the transaction is rejected.
     Whole(usize),
 }
 
@@ -46,11 +46,11 @@ pub(super) struct Rules<'a> {
     pub(super) long: LongResults,
     /// See [`Transaction::encode_wide`].
     pub(super) is_wide: bool,
-    /// Whether the cluster has at least version 3.
+    /// Whether the cluster version is at least 3.
     pub(super) is_version_3: bool,
     /// Results above this size are measured but not built or returned. The effect of the transaction is the same.
     pub(super) built_bytes: usize,
-    /// Returns false to stop a transaction that changes nothing.
+    /// Returns false to cancel a read-only transaction.
     pub(super) is_wanted: &'a dyn Fn() -> bool,
 }
 
@@ -139,7 +139,7 @@ pub(super) fn run(
     (Outcome::Ran { succeeded, dropped }, if dropped { Vec::new() } else { results.into_bytes() })
 }
 
-/// Returns the length of the values that a transaction would return now, without the effect of its own writes.
+/// Estimates the size of a transaction's results from the current state, ignoring the transaction's own writes.
 pub(super) fn result_length(keys: &Keys, transaction: &Transaction<'_>) -> Length {
     let mut steps = Plan::new();
     plan(keys, transaction, &Rules::new(LongResults::Dropped), &mut steps);
@@ -170,8 +170,8 @@ fn operations<'t>(steps: &Plan<'t>) -> impl Iterator<Item = &'t Operation<'t>> {
     steps.iter().filter_map(|step| if let Step::Run(operation) = step { Some(*operation) } else { None })
 }
 
-/// Whether the results can contain more than one value, or one above [`MAX_VALUE_BYTES`]. All other results are
-/// within the limits.
+/// Whether the results might exceed the size limit. That requires either several values or one larger than
+/// [`MAX_VALUE_BYTES`].
 fn may_be_long(keys: &Keys, steps: &Plan<'_>) -> bool {
     let one = |key: &[u8], revision| {
         let may_exist = revision != 0 || keys.long_bytes > MAX_VALUE_BYTES as u64;
@@ -313,7 +313,8 @@ fn read(keys: &Keys, query: &Query, long: LongResults, results: &mut ResultWrite
                 return results.skip_many(bytes);
             }
             let page = match long {
-                // A page that this limit cuts is already too long for the results.
+                // Truncation is harmless here: a truncated page already exceeds the result limit, so it is never
+                // returned.
                 LongResults::Whole(bytes) => keys.whole_range(query, bytes),
                 LongResults::Dropped | LongResults::Refused => keys.page(query),
             };
@@ -325,7 +326,7 @@ fn read(keys: &Keys, query: &Query, long: LongResults, results: &mut ResultWrite
 
 fn perform_delete(keys: &mut Keys, draft: &mut Draft, delete: &Delete<'_>, results: &mut ResultWriter) {
     let previous = || keys.select(&delete.keys).map(Version::pair);
-    // The list ends beyond the limit, because such results are never returned.
+    // Stop measuring past the limit, because oversized results are never returned.
     let length = if delete.previous { Length::of(previous(), results.limit()) } else { Length::default() };
     let records = (delete.previous && results.keeps(length.bytes)).then(|| {
         let mut records = Vec::with_capacity(length.bytes);

@@ -12,14 +12,14 @@ use super::{Activity, State, Store, cost, read_state};
 pub(crate) struct Preloaded(pub(super) Box<State>);
 
 impl Preloaded {
-    /// Returns `None` if the snapshot is not valid. The usual restore then reports why.
+    /// Returns `None` if the snapshot is invalid, leaving the normal restore path to report the error.
     pub(crate) fn read(reader: &mut dyn Read, activity: &Arc<Activity>) -> Option<Self> {
         read_state(reader, activity).ok().map(Box::new).map(Self)
     }
 }
 
 impl Store {
-    /// Makes the next restore use this state instead of its reader. Both must be of the same snapshot.
+    /// Makes the next restore use `preloaded` instead of decoding its input. Both must come from the same snapshot.
     pub(crate) fn with_preloaded(self, preloaded: Option<Preloaded>) -> Self {
         Self { preloaded, ..self }
     }
@@ -29,7 +29,7 @@ impl Store {
         self.state.skip_to(self.state.keys.revision());
     }
 
-    /// Frees some compacted changes. Returns whether further ones remain.
+    /// Frees a batch of compacted changes. Returns whether any remain.
     pub(crate) fn release_compacted(&mut self) -> bool {
         if self.state.keys.count_compacted() > 0 {
             self.release(cost::RELEASED_ON_LOOP);

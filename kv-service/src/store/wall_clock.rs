@@ -17,7 +17,7 @@ pub(crate) const TOLERANCE_MS: u64 = 2000;
 /// A *step* is a jump of the system clock by more than this, relative to the monotonic clock.
 const STEP_MS: u64 = 500;
 
-/// The time after which the node accepts a step, or a difference to the target.
+/// How long a clock step, or skew against the backup target, must persist before it is accepted.
 const ACCEPT_AFTER: Duration = Duration::from_secs(60);
 
 /// Returns milliseconds since 1970.
@@ -27,7 +27,7 @@ pub(crate) fn system_ms() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
 }
 
-/// Clones share the same state.
+/// The system clock, cross-checked as described in the module documentation. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct WallClock {
     system: SystemClock,
@@ -46,7 +46,7 @@ struct State {
     last_ms: u64,
 }
 
-/// What the clock of the target says about the accepted offset.
+/// The result of checking the accepted offset against the backup target's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Unchecked,
@@ -54,7 +54,7 @@ enum Verdict {
     Contradicted {
         since: Time,
     },
-    /// The clocks differ permanently, and the node uses its own.
+    /// The skew is persistent, so the node trusts its own clock.
     Skewed,
 }
 
@@ -101,18 +101,18 @@ impl WallClock {
         state.verdict == Verdict::Confirmed && state.step.is_none()
     }
 
-    /// Whether the node uses its clock although that of the target differs.
+    /// Whether the node is trusting its own clock despite skew against the backup target.
     pub(crate) fn is_skewed(&self) -> bool {
         self.read().0.verdict == Verdict::Skewed
     }
 
-    /// Records whether the target's clock agrees with the system clock. `is_known` means that a difference is no surprise:
-    /// the clocks already differed before this process started, or were never compared.
+    /// Records whether the target's clock agrees with the system clock. `is_known` means that skew should be accepted at
+    /// once, because the clocks already differed before this process started or had never been compared.
     pub(crate) fn compare(&self, agrees: bool, is_known: bool) {
         let (mut state, now) = self.read();
         match (state.step, agrees, state.verdict) {
-            // The step has corrected the clock. In other cases, agreement proves nothing: a directory on a local disk has
-            // the same clock as the node.
+            // The clocks disagreed before the step and agree now, so the step was a correction. Agreement alone would
+            // prove nothing, because a target on a local disk shares the node's clock.
             (Some((offset, _)), true, Verdict::Contradicted { .. } | Verdict::Skewed) => {
                 state.accept(offset, Verdict::Confirmed);
             }
@@ -125,7 +125,7 @@ impl WallClock {
         }
     }
 
-    /// Reads both clocks of the machine, and brings the state up to date.
+    /// Reads the system and monotonic clocks and updates the state.
     fn read(&self) -> (MutexGuard<'_, State>, Time) {
         // A panic leaves no incomplete state, so a poisoned lock is safe to use.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -133,7 +133,7 @@ impl WallClock {
             let before = self.steady.now();
             let system = (self.system)().cast_signed();
             let now = self.steady.now();
-            // A suspension between the readings would look like a step.
+            // Retry if the thread was suspended between the readings, which would look like a clock step.
             if millis(now).abs_diff(millis(before)) <= STEP_MS / 10 {
                 state.follow(system - millis(now), now);
                 return (state, now);

@@ -17,9 +17,8 @@ const QUICK_CHANGES: usize = 1000;
 /// If none has changed since the watch's position, the read does not search the history.
 const QUICK_KEYS: usize = 100;
 
-/// The maximum size of the records in a response, in bytes. The limit is small, because the responses
-/// to many watches can wait in memory for a client that does not read. A response with only one
-/// change can be longer.
+/// Size limit for the records in a response, in bytes. Kept small because a stalled client can leave responses for many
+/// watches buffered in memory. A response with a single change may exceed it.
 const MAX_RECORD_BYTES: usize = 64 << 10;
 
 /// A position in the history. If `after` is empty, the position is before all changes of
@@ -47,9 +46,9 @@ pub struct Changed {
 pub(crate) struct Events {
     /// The records in the format of [`ChangeRecord`].
     pub(crate) records: Vec<u8>,
-    /// The first revision that the read has not finished.
+    /// The first revision not yet read completely.
     pub(crate) next: u64,
-    /// The number of changes of `next` that are already visited.
+    /// How many changes in revision `next` have already been visited.
     pub(crate) visited: u64,
 }
 
@@ -75,8 +74,8 @@ impl Store {
         self.feed_of(self.state.keys.clone(), true)
     }
 
-    /// Returns a feed for the watches that are up to date. While a copy of the keys exists, each write copies a path of
-    /// their tree. This feed has only the history, so it can stay alive at little cost.
+    /// Returns a history-only feed for watches that have caught up. It is cheap to keep alive, unlike a clone of the key
+    /// tree, which forces each write to copy a tree path.
     pub(crate) fn history_feed(&self) -> Feed {
         self.feed_of(self.state.keys.only_history(), false)
     }
@@ -94,22 +93,22 @@ pub(crate) struct Feed {
     has_keys: bool,
     access: Arc<Access>,
     copies: Arc<Copies>,
-    /// The bytes that the store had freed before this feed.
+    /// Total bytes that the store had freed when this feed was created.
     freed: u64,
-    /// The newest results of [`remember`](Self::remember).
+    /// Recent responses cached by [`remember`](Self::remember).
     encoded: Arc<Mutex<Vec<(WatchQuery, Encoded)>>>,
 }
 
-/// The number of results that a feed remembers.
+/// Capacity of a feed's response cache.
 const REMEMBERED: usize = 16;
 
-/// [`Events`] of whole revisions in the form that a client gets, so that all watches with the same query can share them.
+/// [`Events`] for complete revisions in wire format, shared by all watches with the same query.
 #[derive(Clone, Debug)]
 pub(crate) struct Encoded {
     pub(crate) bytes: Bytes,
     /// The revision of the last event, if there is one.
     pub(crate) last: Option<u64>,
-    /// The first revision that the read has not finished.
+    /// The first revision not yet read completely.
     pub(crate) next: u64,
 }
 
@@ -118,13 +117,13 @@ impl Feed {
         self.keys.revision()
     }
 
-    /// The revision, and the bytes that the store had freed.
+    /// The feed's revision and freed-bytes counter, for passing to `is_close_to` on a later feed.
     pub(crate) fn mark(&self) -> (u64, u64) {
         (self.revision(), self.freed)
     }
 
-    /// Whether this feed continues an earlier feed's [`mark`](Self::mark) with few changes added or freed. If so, matching
-    /// the new changes and dropping the earlier feed are both cheap.
+    /// Whether only a few changes were added or freed since an earlier feed's [`mark`](Self::mark). If so, matching the
+    /// new changes and dropping the earlier feed are both cheap.
     pub(crate) fn is_close_to(&self, (revision, freed): (u64, u64)) -> bool {
         const FEW_CHANGES: usize = 32;
         const FEW_BYTES: u64 = 256 << 10;
@@ -150,7 +149,7 @@ impl Feed {
         self.keys.oldest_revision()
     }
 
-    /// Keeps the events of a query for [`recall`](Self::recall), unless they are long.
+    /// Caches a query's events for [`recall`](Self::recall), unless they are too large.
     pub(crate) fn remember(&self, query: &WatchQuery, events: &Encoded) {
         if events.bytes.len() <= 2 * MAX_RECORD_BYTES {
             let mut encoded = self.encoded.lock().unwrap_or_else(PoisonError::into_inner);
@@ -171,7 +170,8 @@ impl Feed {
         self.access.rights(user)?.read(Selection::Range(KeyRange { start: &query.start, end: &query.end }))
     }
 
-    /// See [`Store::changes`]. A feed without keys serves no query from before [`oldest_watchable`](Self::oldest_watchable).
+    /// See [`Store::changes`]. A history-only feed returns `None` for queries that start before
+    /// [`oldest_watchable`](Self::oldest_watchable).
     pub(crate) fn changes(&self, query: &WatchQuery) -> Option<Changed> {
         match self.has_keys {
             true => self.keys.changes(query),
@@ -179,8 +179,8 @@ impl Feed {
         }
     }
 
-    /// Like [`changes`](Self::changes), but continues after `visited` changes of the first revision instead of after
-    /// a key. The changes of the revision `compacted` get no previous versions.
+    /// Like [`changes`](Self::changes), but resumes by offset instead of by key, skipping `visited` changes of the first
+    /// revision. Events at revision `compacted` omit the previous version.
     pub(crate) fn events(&self, query: &WatchQuery, visited: u64, compacted: u64) -> Option<Events> {
         let is_quiet = match self.has_keys {
             true => self.keys.is_quiet(query)?,
@@ -192,7 +192,7 @@ impl Feed {
             if new.revision() != events.next {
                 (events.next, events.visited) = (new.revision(), 0);
             }
-            // As in etcd, a key has no previous version if its revision has deleted and created it.
+            // As in etcd, omit the previous version if the key was deleted and recreated in the same revision.
             let old =
                 old.as_ref().filter(|_| ![compacted, new.meta().create_revision].contains(&events.next));
             if number == QUICK_CHANGES || add_record(&mut events.records, query, new, old).is_break() {
@@ -204,7 +204,7 @@ impl Feed {
     }
 }
 
-/// Adds a change if it matches the query, and returns whether it does. Breaks if the records have no room for it.
+/// Appends a change if it matches the query, and returns whether it matched. Returns `Break` if it does not fit.
 fn add_record(
     records: &mut Vec<u8>,
     query: &WatchQuery,
@@ -226,7 +226,8 @@ fn add_record(
 }
 
 impl Keys {
-    /// Whether the keys show that no change matches the query. Returns `None` if the changes are lost.
+    /// Returns true if the watched keys' revisions alone prove that no change matches, or `None` if the changes were
+    /// compacted.
     fn is_quiet(&self, query: &WatchQuery) -> Option<bool> {
         let range = KeyRange { start: &query.start, end: &query.end };
         self.has_changes_from(query.revision, range).then(|| {

@@ -23,7 +23,7 @@ use crate::node::bootstrap::Note;
 /// Members notify each other of progress, so polling matters only if a notification is lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time after which the log repeats an unchanged reason for waiting.
+/// How often to log the reason for waiting while it stays the same.
 const REMINDER: Duration = Duration::from_secs(30);
 
 struct Agreement<'a> {
@@ -33,14 +33,14 @@ struct Agreement<'a> {
     note: &'a Note,
     own: watch::Sender<Report>,
     prepared: Option<Plan>,
-    /// The position with the newest list of members that this process has seen.
+    /// The most advanced position seen so far, which holds the newest member list.
     newest: Position,
-    /// The digest of this member's own data after an entry, kept while a transfer is retried.
+    /// A log index and the digest of this member's data at that index, cached across transfer retries.
     digest: Option<(u64, Option<Digest>)>,
     logged_at: Instant,
 }
 
-/// `prepared` is the plan of a copy from an earlier process.
+/// Runs until this member may replace etcd's files. `prepared` is the plan for a copy staged before a restart, if any.
 pub(super) async fn reach(
     settings: &Arc<TakeoverConfig>,
     source: &Arc<Source>,
@@ -96,7 +96,7 @@ impl Agreement<'_> {
         }
     }
 
-    /// Returns the other voters and their answers. Starts again if one of them knows other members.
+    /// Polls the other voters and returns them with their responses. Starts over if a voter reports a newer member list.
     async fn ask_voters(&mut self, own: &Report) -> Result<(Vec<Member>, Vec<Answer>), String> {
         loop {
             let members = self.newest.members.clone();
@@ -123,11 +123,15 @@ impl Agreement<'_> {
         }
     }
 
-    /// Returns the reason to wait if the state has not arrived.
+    /// Converts or fetches the agreed state and stages it on disk. If the transfer fails, returns a description of what
+    /// to wait for.
     async fn prepare(&mut self, plan: Plan, answers: &[Answer]) -> Result<Option<String>, String> {
         let own_id = self.source.position.member_id;
         let origin = printable(&plan.source().name).into_owned();
-        tracing::info!("takeover: all voters run kvd, and start from entry {} of {origin}", plan.through);
+        tracing::info!(
+            "takeover: all voters are running kvd and will start from entry {} of {origin}",
+            plan.through
+        );
         self.note.send_replace(Some("it is converting etcd's data".to_owned()));
         let store = if plan.source().member_id == own_id {
             self.source.check_members(plan.through, plan.members())?;
@@ -171,7 +175,8 @@ impl Agreement<'_> {
         Ok(None)
     }
 
-    /// Returns `None` if this member's files prove nothing about the plan's state.
+    /// Computes the digest of this member's data at the plan's log index, or `None` if its WAL cannot be replayed to that
+    /// index.
     async fn own_digest(&mut self, plan: &Plan, answers: &[Answer]) -> Option<Digest> {
         let through = plan.through;
         if !plan.is_reachable_from(&self.source.position, answers) {
@@ -183,7 +188,7 @@ impl Agreement<'_> {
         let source = Arc::clone(self.source);
         let replayed = on_own_thread(move || {
             let digest = source.replay(through).map(|store| Digest::of(&store));
-            // The received state needs the same memory.
+            // Release the memory now, because the incoming state needs just as much.
             mimalloc::collect(true);
             digest
         });
@@ -212,7 +217,7 @@ impl Agreement<'_> {
         Ok(())
     }
 
-    /// Names the voters that have not come as far as this member.
+    /// Lists the voters that this member is waiting for, and why.
     fn describe(&self, own: &Report, voters: &[Member], answers: &[Answer]) -> String {
         let mut awaited = Vec::new();
         for (voter, answer) in voters.iter().zip(answers) {

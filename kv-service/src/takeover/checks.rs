@@ -17,21 +17,21 @@ use crate::store::Footprint;
 
 const MIB: u64 = 1 << 20;
 
-/// The short first segments of the log, and the metadata files.
+/// Disk space allowance for the log's small initial segments and the metadata files.
 const SMALL_FILES_BYTES: u64 = 4 * MIB;
 
-/// Returns the members that must take part, if nothing but a lack of resources prevents the takeover.
+/// Validates etcd's files and membership, and returns the members that must take part. Resources are checked separately.
 pub(super) fn members(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<Vec<Member>, String> {
     check_files(directory, settings)?;
     let own = directory.own().ok_or(
-        "etcd's database does not list this member. If etcd was killed during its first start, run it once more. After \
-         a removal, or a restore by etcd 3.4, restore a snapshot with kvd snapshot restore",
+        "etcd's database does not list this member. If etcd was killed during its first start, run it once more. If the \
+         member was removed, or was restored by etcd 3.4, restore a snapshot with kvd snapshot restore",
     )?;
     let members = if settings.is_alone { vec![own.clone()] } else { directory.members.clone() };
     check_voters(&members)?;
     if members.len() > 1 && directory.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt) {
         return Err(
-            "etcd has the alarm CORRUPT, so the members can differ: replace the corrupt member first".into(),
+            "etcd has an active CORRUPT alarm, so its members may have diverged: replace the corrupt member first".into(),
         );
     }
     match directory.log.gap() {
@@ -59,10 +59,14 @@ fn check_files(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(
     let dir = &settings.dir;
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
     if device(dir) != device(&dir.join(MEMBER)) {
-        return Err(format!("{MEMBER} is a mount point, which cannot be moved: mount its parent directory"));
+        return Err(format!(
+            "the directory {MEMBER} is a mount point and cannot be moved: mount its parent directory instead"
+        ));
     }
     if !settings.nests && dir.join(ASIDE).exists() {
-        return Err(format!("move {ASIDE} out of the directory, because etcd's files need that name"));
+        return Err(format!(
+            "move {ASIDE} out of the data directory, because etcd's files will be moved to that path"
+        ));
     }
     let fence = settings.fence();
     let has_two_logs =
@@ -85,13 +89,14 @@ pub(super) fn unique_names<'a>(mut names: impl Iterator<Item = &'a str>) -> Resu
     }
 }
 
-/// Checks for problems that a flag can fix. A member that has fenced etcd is committed to the takeover, and skips them.
+/// Checks for problems that a flag can fix. Skipped once this member has fenced etcd and is committed to the takeover.
 pub(super) fn flags(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
     peer_scheme(directory, settings)?;
     v2_keys(directory, settings)
 }
 
-/// A node publishes its recorded address with the scheme of its advertised URL, which must not belong to another port.
+/// Checks that an advertised peer URL matches the URL recorded by etcd in scheme or address. The node publishes the
+/// recorded address with the advertised scheme, which would otherwise be wrong for that port.
 fn peer_scheme(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(), String> {
     let has_peers = directory.members.len() > 1 && !settings.is_alone;
     let Some(recorded) = directory.own().and_then(Member::url).filter(|_| has_peers) else { return Ok(()) };
@@ -101,7 +106,7 @@ fn peer_scheme(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(
         return Ok(());
     }
     Err(format!(
-        "etcd has recorded another peer URL for this member: set --initial-advertise-peer-urls={recorded}"
+        "etcd has recorded a different peer URL for this member: set --initial-advertise-peer-urls={recorded}"
     ))
 }
 
@@ -129,7 +134,7 @@ fn history_share(store: Footprint) -> String {
 pub(super) fn capacity(store: Footprint, settings: &TakeoverConfig) -> Result<(), String> {
     if store.live >= settings.quota {
         return Err(format!(
-            "the keys count as {} MiB in kvd, but the quota is {} MiB: raise --quota-backend-bytes",
+            "the keys take up {} MiB in kvd, but the quota is {} MiB: raise --quota-backend-bytes",
             store.live.div_ceil(MIB),
             settings.quota / MIB
         ));
@@ -147,7 +152,7 @@ pub(super) fn capacity(store: Footprint, settings: &TakeoverConfig) -> Result<()
 }
 
 pub(super) fn disk_space(store: Footprint, settings: &TakeoverConfig) -> Result<(), String> {
-    // The copy, the next snapshot with its margin, and the log's current and preallocated segments.
+    // Space for the copy, the next snapshot plus headroom, and the current and preallocated log segments.
     let needed = store.size() / 2 * 5 + 2 * settings.log_segment_bytes + SMALL_FILES_BYTES;
     let history = history_share(store);
     match StdFs.available(&settings.dir) {

@@ -16,13 +16,13 @@ use crate::store::{Loaded, Store};
 
 /// The cluster that the copy belongs to.
 pub(super) struct NewCluster {
-    /// The name and the recorded peer address of each member, this one first.
+    /// Each member's name and recorded peer address. The local member comes first.
     members: Vec<(String, String)>,
     token: String,
 }
 
 impl NewCluster {
-    /// `name_of` returns the name with which a member starts.
+    /// `name_of` returns the name that a member will use in the new cluster.
     pub(super) fn new(
         members: &[Member],
         own: u64,
@@ -42,7 +42,7 @@ impl NewCluster {
     }
 }
 
-/// Checks that this member can serve the store, and writes it. A failure leaves no file.
+/// Checks that this member has the resources to serve the store, then writes the copy. Leaves no files behind on failure.
 pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig) -> Result<(), String> {
     let loaded = Loaded::from(store);
     checks::resources(loaded.summary.footprint, settings)?;
@@ -64,16 +64,16 @@ pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig
     let marked =
         restored.map_err(reason).and_then(|_| layout::mark(&unfinished).map_err(|error| error.to_string()));
     marked.map_err(|cause| {
-        // A full disk must have free space for etcd again.
+        // The partial copy may have filled the disk, so remove it to let etcd run again.
         _ = fs::remove_dir_all(&unfinished);
         format!(
-            "cannot write its copy to {UNFINISHED}: {cause}. Check that this user can write the directory, and that the \
+            "cannot write its copy to {UNFINISHED}: {cause}. Check that this user can write to the directory, and that the \
              disk has space for the copy"
         )
     })
 }
 
-/// Records that the copy is complete.
+/// Saves the plan, which marks the copy as complete.
 pub(super) fn record_plan(plan: &Plan, settings: &TakeoverConfig) -> io::Result<()> {
     let unfinished = settings.dir.join(UNFINISHED);
     let mut file = File::create(unfinished.join(PLAN))?;
@@ -83,7 +83,7 @@ pub(super) fn record_plan(plan: &Plan, settings: &TakeoverConfig) -> io::Result<
     File::open(&settings.dir)?.sync_all()
 }
 
-/// The plan of a complete copy that an earlier process has left.
+/// Reads the saved plan, if a previous run left a complete copy.
 pub(super) fn recorded_plan(settings: &TakeoverConfig) -> Option<Plan> {
     serde_json::from_slice(&fs::read(settings.dir.join(UNFINISHED).join(PLAN)).ok()?).ok()
 }
@@ -103,7 +103,7 @@ pub(super) fn keep_earlier_switch(dir: &Path) -> io::Result<()> {
 pub(super) fn abandon(settings: &TakeoverConfig) -> io::Result<()> {
     settings.fence().lift()?;
     let unfinished = settings.dir.join(UNFINISHED);
-    // The plan goes first, so that it never describes a partial copy.
+    // Delete the plan first, so that a partially deleted copy never looks complete.
     match fs::remove_file(unfinished.join(PLAN)) {
         Ok(()) => File::open(&unfinished)?.sync_all()?,
         Err(error) if error.kind() == ErrorKind::NotFound => {}

@@ -1,8 +1,8 @@
 //! Prevents etcd from starting during and after a takeover, without modifying its files.
 //!
-//! The fence is a directory with the name of the last possible WAL segment, which etcd fails to read. `mkdir` is atomic,
-//! and works wherever the WAL is. An empty fence can be lifted with `rmdir`. Once kvd has the data, a file *seals* the
-//! fence of a separate WAL directory, so that no later etcd replays that WAL over newer data.
+//! The fence is a directory named like the last possible WAL segment, so etcd tries to read it and fails. `mkdir` is
+//! atomic and works wherever the WAL is stored, and `rmdir` lifts the fence. After the takeover, the fence in a separate
+//! WAL directory is *sealed* by placing a file in it, so that etcd can never replay the stale WAL over newer data.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -67,7 +67,7 @@ impl Fence {
         }
     }
 
-    /// Lifts even a sealed fence, once the WAL continues the database again.
+    /// Removes the fence even if it is sealed. Call this only once the WAL matches the database again.
     pub(crate) fn remove(&self) -> io::Result<()> {
         if self.is_sealed() {
             fs::remove_file(self.path().join(SEAL))?;

@@ -7,11 +7,11 @@
 //! ```
 //! [`plan`] decides each step, and [`agreement`] carries it out. A single member takes the same steps.
 //!
-//! Invariant (never both): a member switches only if etcd has not run there since the plan was made, and the members
-//! form their cluster only when all of them have switched to the same plan (see `membership::restored`). So kvd has
-//! every write that etcd has acknowledged, and serves only when etcd fails on every member.
+//! Invariant (never both): a member switches only if etcd has not run there since the plan was made, and the cluster
+//! forms only after all members have switched to the same plan (see `membership::restored`). So kvd holds every write
+//! that etcd acknowledged, and serves only once etcd can no longer start on any member.
 //!
-//! Invariant (no timeout): only the report of a member on which etcd has run again lifts a fence.
+//! Invariant (no timeout): a fence never expires. It is lifted only when a member reports that etcd has run there again.
 
 mod agreement;
 mod checks;
@@ -53,13 +53,13 @@ impl TakeoverConfig {
         self.fence().set().map_err(|error| format!("cannot write to {}: {error}", self.wal_dir.display()))
     }
 
-    /// A WAL below `member` moves aside with etcd's other files.
+    /// Whether the WAL is outside the `member` directory, and so is not moved aside with etcd's other files.
     fn has_separate_wal(&self) -> bool {
         let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
         !real(&self.wal_dir).starts_with(real(&self.dir.join(MEMBER)))
     }
 
-    /// Tells the operator how to return to etcd, before the switch.
+    /// Rollback instructions for the operator, valid until the switch.
     fn rollback(&self) -> String {
         let fence = self.fence();
         if fence.is_sealed() {
@@ -87,8 +87,8 @@ impl TakeoverConfig {
     }
 }
 
-/// Takes over the data directory, waiting indefinitely for the other members. As in etcd, the recorded peer
-/// URLs count, and not those of the settings. Dropping the future is like a crash.
+/// Takes over the data directory, waiting indefinitely for the other members. Like etcd, it uses the recorded peer URLs,
+/// not the configured ones. Dropping the future is equivalent to a crash.
 pub(crate) async fn run(
     settings: &TakeoverConfig,
     peers: (&dyn Connector, &mut dyn Listener),
@@ -103,28 +103,28 @@ pub(crate) async fn run(
         let source = source.map_err(|reason| settings.refusal(&reason))?;
         let decided = switch::decide(dir);
         decided.map_err(|error| settings.refusal(&format!("cannot move the {MEMBER} directory: {error}")))?;
-        // The node loads the store again, and must not find the memory of the first one in use.
+        // Free the converted store before the node loads it again from disk.
         drop(source);
         mimalloc::collect(true);
     }
     let kept = switch::complete(dir).map_err(|error| {
         format!(
-            "{}: cannot move the files of {} into the data directory: {error}. No data is lost: correct that, and start \
+            "{}: cannot move the files of {} into the data directory: {error}. No data is lost: fix the cause and start \
              the node again",
             dir.display(),
             UNFINISHED
         )
     })?;
     tracing::info!(
-        "took over the data of etcd in {}. Its files are unchanged in {}, and get no further writes: remove them when \
-         the node works",
+        "took over the data of etcd in {}. Its files are unchanged in {}, and will not be updated: remove them once the \
+         node is healthy",
         dir.display(),
         kept.display()
     );
     Ok(())
 }
 
-/// Stores the copy, and fences etcd. The result holds the lock of etcd's database.
+/// Writes the copy and fences etcd. The returned `Source` holds the lock on etcd's database.
 async fn prepare(
     settings: &Arc<TakeoverConfig>,
     peers: (&dyn Connector, &mut dyn Listener),
@@ -138,7 +138,8 @@ async fn prepare(
         agreement::reach(settings, &source, prepared, peers, note).await?;
         return Ok(source);
     }
-    // `etcdutl snapshot restore` has given all members the same state, and etcd has served none of it.
+    // No agreement is needed: `etcdutl snapshot restore` gave all members the same state, and etcd has not served it
+    // since.
     let own = Arc::clone(settings);
     on_own_thread(move || {
         let position = &source.position;
@@ -154,13 +155,13 @@ async fn prepare(
     .await
 }
 
-/// Locks and checks etcd's data. Also returns the plan of a copy that is still valid.
+/// Locks and checks etcd's data. If a previous run left a copy that is still valid, also returns its plan.
 fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), String> {
     let directory = EtcdDirectory::open(&settings.dir, Some(&settings.wal_dir)).map_err(reason)?;
     let mut source = Source::new(directory, settings)?;
     let earlier_attempt = |error| format!("cannot remove the files of an earlier attempt: {error}");
     copy::keep_earlier_switch(&settings.dir).map_err(earlier_attempt)?;
-    // A fenced member has promised to switch. Any other one proves again that it can serve, with today's settings.
+    // A fenced member is committed to its plan. An unfenced member repeats the checks with the current settings.
     if let Some(plan) = copy::recorded_plan(settings).filter(|_| settings.fence().is_set())
         && let Some(promised) = plan.position_of(source.position.member_id)
         && promised.has_same_files(&source.position)
@@ -178,7 +179,7 @@ fn examine(settings: &TakeoverConfig) -> Result<(Source, Option<plan::Plan>), St
     Ok((source, None))
 }
 
-/// Makes the checks that need neither a lock nor credentials, so etcd may run.
+/// Runs the checks that need neither a lock nor credentials. Safe while etcd is running.
 pub(crate) fn preview(settings: &TakeoverConfig) -> Result<(), Objection> {
     let refuse = |reason: String| Objection::NotReady(settings.refusal(&reason));
     let unreadable = |error| Objection::NotChecked(reason(error));
@@ -197,7 +198,7 @@ pub(crate) fn preview(settings: &TakeoverConfig) -> Result<(), Objection> {
     checks::resources(footprint, settings).map_err(refuse)
 }
 
-/// Keeps etcd from replaying a separate WAL directory, once kvd has the data. Also covers takeovers by release 0.1.4.
+/// After a takeover, prevents etcd from replaying a separate WAL directory. Also covers takeovers done by release 0.1.4.
 pub(crate) fn seal_old_wal(settings: &TakeoverConfig) {
     let fence = settings.fence();
     if !settings.has_separate_wal() || !fence.has_segments() || fence.is_sealed() {
@@ -205,7 +206,9 @@ pub(crate) fn seal_old_wal(settings: &TakeoverConfig) {
     }
     let wal_dir = settings.wal_dir.display();
     if fence.is_in_use() {
-        tracing::warn!("a running etcd uses the WAL directory {wal_dir}: remove --wal-dir from this node");
+        tracing::warn!(
+            "a running etcd is using the WAL directory {wal_dir}: remove --wal-dir from this node"
+        );
         return;
     }
     match fence.seal() {
@@ -233,7 +236,7 @@ fn lock(dir: &Path) -> std::io::Result<File> {
     Ok(directory)
 }
 
-/// Runs a job that handles the whole store. The thread ends with it, so that the allocator can reuse its memory.
+/// Runs a memory-heavy job on a dedicated thread. The thread then exits, which lets the allocator reuse its memory.
 async fn on_own_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, result) = oneshot::channel();
     std::thread::spawn(move || _ = sender.send(job()));

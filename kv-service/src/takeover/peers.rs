@@ -25,35 +25,35 @@ use crate::node::bootstrap::Introduction;
 use crate::node::network::anonymous;
 use crate::store::{Footprint, Keep, Loaded, Store};
 
-/// The time for a lookup, a connection, and the first message in each direction.
+/// Timeout for resolving the address, connecting and exchanging the first messages.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time in which the source must convert its database.
+/// How long to wait for the source member to convert its database.
 const CONVERSION_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// With more open connections, further callers wait in the backlog.
+/// Connections beyond this limit wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
 
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 #[derive(Serialize, Deserialize)]
 enum Request {
-    /// The response is the report of the receiver.
+    /// The receiver responds with its own report.
     Report(Report),
-    /// The response is an [`Offer`], and then the state after the entry `through`.
+    /// The receiver responds with an [`Offer`], followed by the state as of log index `through`.
     State { source: Position, through: u64 },
 }
 
-/// The size of the state, or why the source has none.
+/// The size of the state, or the reason why the conversion failed.
 type Offer = Result<Footprint, String>;
 
 /// Serves the peer port.
 pub(super) struct Server {
     source: Arc<Source>,
     own: watch::Receiver<Report>,
-    /// The last report in a request of each member.
+    /// The latest report received from each member.
     heard: Mutex<BTreeMap<u64, Report>>,
-    /// Notified when a member has arrived, or has taken a step.
+    /// Notified when a member sends a new or changed report.
     pub(super) news: Notify,
 }
 
@@ -79,7 +79,7 @@ impl Server {
         }
     }
 
-    /// Closes the connections of etcd, and of members that have already switched.
+    /// Handles one connection. Connections from etcd, or from members that have already switched, are closed.
     async fn serve(self: Arc<Self>, mut stream: BoxStream, remote: String) -> io::Result<()> {
         match timeout(CALL_TIMEOUT, wire::accept(&mut stream)).await?? {
             Request::Report(report) => {
@@ -143,7 +143,9 @@ pub(super) async fn ask(connector: &dyn Connector, member: &Member, own: &Report
             if (cluster_id, member_id) == (own.position.cluster_id, member.id) {
                 return Answer::Report(report);
             }
-            Answer::Absent(format!("member {member_id:x} of cluster {cluster_id:x} responds there"))
+            Answer::Absent(format!(
+                "member {member_id:x} of cluster {cluster_id:x} is listening at that address"
+            ))
         }
         Ok(None) => greet(connector, &address, own).await,
         Err(error) => Answer::Absent(error.to_string()),
@@ -157,12 +159,13 @@ async fn greet(connector: &dyn Connector, address: &str, own: &Report) -> Answer
     let has_token = |said: Introduction| token.as_ref().is_some_and(|token| said.statements.contains(token));
     match raft_net::greet(connector, address, &anonymous(&own.position.name), CALL_TIMEOUT).await {
         Ok(greeting) if has_token(Introduction::said(&greeting.hello)) => Answer::Switched,
-        Ok(_) => Answer::Absent("kvd runs there with other data".to_owned()),
+        Ok(_) => Answer::Absent("kvd is running there with different data".to_owned()),
         Err(_) => Answer::Absent("etcd still runs there, or a program that rejects this member".to_owned()),
     }
 }
 
-/// Receives the state of a plan. The outer error ends the takeover. After the inner one, the member tries again.
+/// Downloads the plan's state from the source member. The outer error is fatal to the takeover; the inner error is
+/// retryable.
 pub(super) async fn fetch_state(
     connector: &dyn Connector,
     plan: &Plan,

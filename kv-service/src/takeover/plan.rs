@@ -15,19 +15,19 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::checks;
 use crate::backup::etcd::directory::{EtcdDirectory, Member};
 
-/// What the data directory of one member holds. It changes only while etcd runs there.
+/// A summary of one member's etcd data directory. It changes only while etcd is running on that member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {
     pub(super) cluster_id: u64,
     pub(super) member_id: u64,
-    /// The name with which kvd starts.
+    /// The member's name in kvd.
     pub(super) name: String,
-    /// The last entry in the database, and the members after it.
+    /// The index of the last entry applied to the database. `members` is the membership at that index.
     pub(super) applied: u64,
     pub(super) members: Vec<Member>,
-    /// The later entries in the WAL.
+    /// The WAL entries after `applied`.
     tail: Vec<Run>,
-    /// Whether the WAL continues the database, so that this member can replay it.
+    /// Whether the WAL follows the database without a gap, so that it can be replayed.
     is_contiguous: bool,
 }
 
@@ -68,12 +68,13 @@ impl Position {
         self.tail.iter().find(|run| (run.first..=run.last).contains(&index)).map(|run| run.term)
     }
 
-    /// Whether both describe the same files. Releases can derive different members from those.
+    /// Whether both positions describe the same files. Ignores `members`, which different releases may derive
+    /// differently.
     pub(super) fn has_same_files(&self, other: &Self) -> bool {
         *self == Self { members: self.members.clone(), ..other.clone() }
     }
 
-    /// Of two positions, the greater one has the newer list of members.
+    /// A sort key for positions. The greatest position has the newest member list.
     pub(super) const fn progress(&self) -> (u64, u64) {
         (self.applied, self.member_id)
     }
@@ -82,21 +83,21 @@ impl Position {
 /// The state on which all voters agree if their positions do not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
-    /// One for each voter, in the order of their ids.
+    /// One position per voter, sorted by member id.
     pub(super) positions: Vec<Position>,
-    /// The last entry that counts.
+    /// The index of the last entry to keep.
     pub(super) through: u64,
     /// The member that converts its data.
     source: u64,
 }
 
 impl Plan {
-    /// `positions` has one for each voter.
+    /// `positions` must contain one position per voter.
     pub(super) fn new(mut positions: Vec<Position>) -> Result<Self, String> {
         positions.sort_by_key(|position| position.member_id);
         checks::unique_names(positions.iter().map(|position| &*position.name))?;
         let applied = positions.iter().map(|position| position.applied).max().unwrap_or(0);
-        // An acknowledged entry is in the WAL of a majority, and so are all entries before it [Raft §5.3].
+        // An acknowledged entry, and every entry before it, is in the WAL on a majority of members [Raft §5.3].
         let is_on_majority = |run: &&Run| {
             let holders = positions.iter().filter(|position| position.holds(run.last, run.term));
             run.last > applied && holders.count() > positions.len() / 2
@@ -131,20 +132,20 @@ impl Plan {
         &self.positions.iter().max_by_key(|position| position.progress()).expect("there is a voter").members
     }
 
-    /// Whether a member's own files lead to the entry `through`, so that its data must equal the source's.
+    /// Whether a member can reach entry `through` from its own files, in which case its data must equal the source's.
     pub(super) fn is_reachable_from(&self, position: &Position, others: &[Answer]) -> bool {
         let reported = others.iter().find_map(|answer| match answer {
             Answer::Report(report) if report.position.applied == self.through => report.applied_term,
             _ => None,
         });
-        // Only the same index and term prove the same entries [Raft §5.3].
+        // Two logs are known to match only if both the index and the term match [Raft §5.3].
         let term = self.source().term_of(self.through).or(reported);
         let has_entry =
             position.applied == self.through || term.is_some_and(|term| position.holds(self.through, term));
         position.is_contiguous && has_entry
     }
 
-    /// Names the plan in reports, and is the token with which the members form their cluster.
+    /// Identifies the plan in reports, and also serves as the new cluster's bootstrap token.
     pub(super) fn token(&self) -> String {
         let json = serde_json::to_vec(self).expect("strings and numbers always serialize");
         format!("etcd {:x} {:032x}", self.source().cluster_id, xxh3_128(&json))
@@ -157,18 +158,18 @@ pub(super) struct Report {
     pub(super) position: Position,
     /// The term of the last entry in the database. Release 0.1.5 neither sends nor reads it.
     pub(super) applied_term: Option<u64>,
-    /// The token of the plan whose state the member has stored, and can serve.
+    /// The plan's token, once the member has stored the plan's state and is able to serve it.
     pub(super) prepared: Option<String>,
     pub(super) is_fenced: bool,
 }
 
-/// What another voter has responded just now. An earlier report does not count, because etcd may have run there since.
+/// Another voter's response to the current poll. Older reports are never reused, because etcd may have run there since.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
     Report(Report),
-    /// It has switched to the plan that this member has prepared.
+    /// The voter has already switched, using the plan that this member prepared.
     Switched,
-    /// The reason why there is no report.
+    /// The voter sent no report, for the given reason.
     Absent(String),
 }
 
@@ -182,7 +183,7 @@ pub(super) enum Action {
     Abandon,
 }
 
-/// Decides the next step of a member from the answers of all other voters.
+/// Decides this member's next step from the responses of all other voters.
 pub(super) fn next_action(
     own: &Report,
     prepared: Option<&Plan>,
@@ -206,7 +207,8 @@ pub(super) fn next_action(
         return Plan::new(reports.iter().map(|report| report.position.clone()).collect())
             .map(Action::Prepare);
     };
-    // etcd has run on such a member. It will never fence for this plan, so no member can have switched to it.
+    // A changed position means that etcd has run on that member. The member will never fence for this plan, so no member
+    // can have switched, and the plan is safe to abandon.
     if reports.iter().any(|report| plan.position_of(report.position.member_id) != Some(&report.position)) {
         return Ok(Action::Abandon);
     }

@@ -1,7 +1,7 @@
 //! Replays the entries of etcd's WAL that its database has not applied, with the same outcome as in etcd.
 //!
-//! etcd checks permissions and alarms when it applies an entry, so its WAL also has the requests that it has refused.
-//! An entry whose outcome is not certain stops the takeover.
+//! etcd checks permissions and alarms at apply time, so its WAL also contains requests that it rejected. The takeover
+//! stops if an entry's outcome cannot be determined.
 
 mod auth;
 
@@ -20,7 +20,7 @@ use crate::backup::etcd::wal::Unapplied;
 use crate::server::admitted_transaction;
 use crate::store::Store;
 
-/// etcd refuses a lease with a longer TTL.
+/// etcd's maximum lease TTL.
 const MAX_LEASE_SECONDS: i64 = 9_000_000_000;
 
 /// The fields of etcd's `InternalRaftRequest` that a replay understands.
@@ -48,7 +48,7 @@ struct Request {
 struct Header {
     #[prost(string, tag = "2")]
     user: String,
-    /// The revision of the users and roles at which the user has logged in.
+    /// The auth revision at the time the user logged in.
     #[prost(uint64, tag = "3")]
     auth_revision: u64,
 }
@@ -63,7 +63,8 @@ struct Replay<'a> {
     auth_revision: u64,
 }
 
-/// `alarms` and `auth_revision` are those in the database, from which `store` comes. Membership changes are skipped.
+/// Applies `entries` to `store`, skipping membership changes. `alarms` and `auth_revision` must come from the same
+/// database as `store`.
 pub(super) fn apply<'a>(
     store: &mut Store,
     alarms: &[AlarmMember],
@@ -105,7 +106,7 @@ impl Replay<'_> {
         let single =
             |step| TxnRequest { success: vec![RequestOp { request: Some(step) }], ..TxnRequest::default() };
         if self.has_alarm(AlarmType::Corrupt) {
-            Err("a change during the alarm CORRUPT")
+            Err("a write made while the CORRUPT alarm was active")
         } else if let Some(put) = request.put {
             self.transaction(&header, &single(Step::RequestPut(put)), false)
         } else if let Some(delete) = request.delete {
@@ -134,7 +135,7 @@ impl Replay<'_> {
         }
     }
 
-    /// The user whose permissions count, or `None` if etcd refuses each use of a key by this request.
+    /// The user to authorize the request as, or `None` if etcd would deny the request access to every key.
     fn user(&self, header: &Header) -> Option<UserId> {
         let access = self.store.access();
         if !access.is_enabled() {
@@ -169,7 +170,7 @@ impl Replay<'_> {
         if self.has_alarm(AlarmType::Nospace) || request.ttl > MAX_LEASE_SECONDS || request.id == 0 {
             return Ok(());
         }
-        // etcd raises a shorter TTL to at least 2 s with its default timeouts.
+        // Match etcd, whose minimum TTL is 2 s with the default timeouts.
         let ttl_ms = (request.ttl.max(2).cast_unsigned() * 1000).min(*LEASE_TTL_MS.end());
         self.run(None, &Command::GrantLease { lease: request.id.cast_unsigned(), ttl_ms }).map(drop)
     }
@@ -178,7 +179,7 @@ impl Replay<'_> {
         let command = Command::RevokeLease { lease };
         let access = self.store.access();
         let is_root = access.roles_of(&header.user).is_some_and(|roles| roles.contains("root"));
-        // etcd checks only the keys of the lease, and none for an administrator.
+        // etcd checks permissions only on the lease's keys, and skips the check for the root role.
         if is_root || self.store.count_keys_of_lease(lease) == 0 {
             return self.run(None, &command).map(drop);
         }
@@ -206,7 +207,8 @@ impl Replay<'_> {
     }
 }
 
-/// Older releases check neither nested transactions, nor the lease and the previous value of a put in a transaction.
+/// Whether the permission check depends on the etcd release. Older releases do not check nested transactions, or the
+/// lease and previous-value options of a put inside a transaction.
 fn has_checks_of_newer_releases(transaction: &Transaction<'_>) -> bool {
     transaction.then.iter().chain(&transaction.or_else).any(|operation| match operation {
         Operation::Put(put) => put.previous || put.lease != Some(0),

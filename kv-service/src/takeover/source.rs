@@ -9,12 +9,12 @@ use crate::backup::etcd::directory::{EtcdDirectory, Member, Unusable};
 use crate::config::TakeoverConfig;
 use crate::store::{Footprint, Keep, Store};
 
-/// A locked data directory of etcd. All methods block.
+/// A locked etcd data directory. All methods block.
 pub(super) struct Source {
     pub(super) directory: EtcdDirectory,
     pub(super) position: Position,
     is_alone: bool,
-    /// The result of the last conversion, with its last entry. The other members get the same one.
+    /// The last converted store and its log index, cached for sending to the other members.
     converted: Mutex<Option<(u64, Store)>>,
 }
 
@@ -25,13 +25,14 @@ impl Source {
         Ok(Self { directory, position, is_alone: settings.is_alone, converted: Mutex::default() })
     }
 
-    /// Measures the database without holding its values in memory. Also returns what kvd cannot take over.
+    /// Measures the database without holding its values in memory. Also returns warnings about data that cannot be
+    /// migrated.
     pub(super) fn measure(&self) -> Result<(Footprint, Vec<String>), BackupError> {
         let (loaded, warnings) = self.directory.read_database(Keep::Summary)?;
         Ok((loaded.summary.footprint, warnings))
     }
 
-    /// If the WAL has membership changes beyond the database, checks that those up to `through` lead to `voters`.
+    /// If the WAL contains unapplied membership changes, checks that applying them up to `through` yields `voters`.
     pub(super) fn check_members(&self, through: u64, voters: &[Member]) -> Result<(), String> {
         match self.directory.log.unapplied.iter().rfind(|entry| entry.request.is_none()) {
             Some(change) if !self.is_alone && !self.directory.has_voters(through, voters) => {
@@ -72,7 +73,7 @@ pub(super) fn reason(error: BackupError) -> String {
         return reason.clone();
     }
     match error {
-        // The remedy of a restore is to empty the directory.
+        // Omit the restore's advice to empty the directory, which does not apply to a takeover.
         BackupError::Write { source, .. } => source.to_string(),
         BackupError::Store { reason, .. } => reason.to_string(),
         other => other.to_string(),

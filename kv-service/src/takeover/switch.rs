@@ -1,13 +1,13 @@
 //! The last step of a takeover: swaps the staged kvd data directory with etcd's, safely across crashes.
 //!
-//! Invariant (one owner): a single rename is the commit point. Before it, etcd's data is in its place. After it, the
-//! temporary directory has etcd's files, and the next startup completes the moves.
+//! Invariant (one owner): a single rename is the commit point. Before the rename, etcd's data is untouched. After it,
+//! etcd's files are in the temporary directory, and the next startup completes any remaining moves.
 //!
-//! That rename exchanges the two entries named `member`, so etcd never finds an empty data directory. A file system that
-//! cannot exchange needs two renames, and has no `member` between them.
+//! That rename atomically swaps the two entries named `member`, so etcd never finds an empty data directory. File systems
+//! without `RENAME_EXCHANGE` need two renames, and `member` is briefly missing in between.
 //!
-//! In the nested layout, etcd's files stay below `member`. So a script that deletes `member` gets an empty directory,
-//! which `etcdutl` demands.
+//! In the nested layout, etcd's old files stay under `member`, so a script that deletes `member` leaves the data
+//! directory empty, as `etcdutl` requires.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,14 +19,14 @@ use rustix::io::Errno;
 use super::fence::Fence;
 use crate::node::layout::{self, ETCD_LOG, MEMBER, UNFINISHED, aside, displaced_member};
 
-/// The file in [`UNFINISHED`] that states the plan for which its data is complete.
+/// The file in [`UNFINISHED`] that records the plan. Its presence marks the staged data as complete.
 pub(super) const PLAN: &str = "plan.json";
 
 pub(crate) fn is_decided(dir: &Path) -> bool {
     displaced_member(dir).is_some()
 }
 
-/// The point of no return.
+/// Commits the takeover by swapping the `member` entries. This is the point of no return.
 pub(super) fn decide(dir: &Path) -> io::Result<()> {
     let unfinished = dir.join(UNFINISHED);
     let prepared = unfinished.join(MEMBER);
@@ -38,7 +38,7 @@ pub(super) fn decide(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Moves all files of the temporary directory into the data directory. Returns the place of etcd's files.
+/// Moves everything from the temporary directory into the data directory. Returns the new path of etcd's files.
 pub(crate) fn complete(dir: &Path) -> io::Result<PathBuf> {
     let unfinished = dir.join(UNFINISHED);
     let etcd = displaced_member(dir).ok_or(io::ErrorKind::NotFound)?;
@@ -49,7 +49,8 @@ pub(crate) fn complete(dir: &Path) -> io::Result<PathBuf> {
     for file in unfinished.read_dir()? {
         names.push(file?.file_name());
     }
-    // `member` keeps etcd from starting, and etcd's files enforce invariant `one owner`.
+    // Move `member` first, because it keeps etcd from starting. Move etcd's files last, because their presence tells the
+    // next startup to finish the moves (invariant `one owner`).
     names.sort_by_key(|name| (unfinished.join(name) == etcd, name != MEMBER));
     for name in names {
         let path = unfinished.join(&name);

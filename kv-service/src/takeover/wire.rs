@@ -4,7 +4,8 @@
 //! connection   preamble | frames, in both directions
 //! frame        length u32 | CRC-32 u32 | bytes      (little-endian)
 //! ```
-//! A message is one frame of JSON. A state is a snapshot of the store in many frames, and ends with an empty one.
+//! A message is a single JSON frame. A state transfer is a store snapshot split into frames and terminated by an empty
+//! frame.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
@@ -17,12 +18,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-/// It ends with a line break, so that the HTTP server of etcd rejects it at once.
+/// Ends with a newline so that etcd's HTTP server rejects the connection immediately.
 const PREAMBLE: &[u8; 15] = b"kvd-takeover-1\n";
 
 pub(super) const MAX_FRAME_BYTES: usize = 256 << 10;
 
-/// A transfer fails if one frame takes longer.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends the first message of a connection.
@@ -61,7 +61,7 @@ async fn read_frame(stream: &mut BoxStream) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Lets a thread outside the runtime send or receive a state.
+/// A blocking adapter for sending or receiving a snapshot from a thread outside the async runtime.
 pub(super) struct StateStream {
     stream: BoxStream,
     runtime: Handle,

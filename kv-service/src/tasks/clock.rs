@@ -101,7 +101,7 @@ impl ClusterTime {
 pub struct ClusterClock {
     time: Arc<Mutex<ClusterTime>>,
     clock: Clock,
-    /// Only a node with a continuous backup puts the date and time into its entries.
+    /// Set only with continuous backup, which needs wall-clock timestamps in log entries.
     wall: Option<WallClock>,
 }
 
@@ -111,7 +111,7 @@ impl ClusterClock {
         Self { clock, wall, ..Self::default() }
     }
 
-    /// The date and time for an entry that is proposed now, in milliseconds since 1970.
+    /// The wall-clock timestamp for an entry proposed now, in Unix milliseconds.
     pub(crate) fn wall_ms(&self, cluster_version: impl FnOnce() -> Option<u32>) -> Option<u64> {
         self.wall.as_ref().filter(|_| cluster_version() >= Some(VERSION_5))?.now_ms()
     }
@@ -134,8 +134,7 @@ impl ClusterClock {
         self.time.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Proposes a command that the leader of `term` itself has created, without a request from a
-    /// client.
+    /// Proposes an internal command, one not requested by a client, as the leader of `term`.
     pub(crate) async fn propose(
         &self,
         node: &NodeHandle<Store>,
@@ -187,7 +186,8 @@ pub async fn run(clock: ClusterClock, node: NodeHandle<Store>, longest_step: Dur
             }
         }
         if leads && let Some(status) = node.status().await {
-            // A slow command delays the next tick, and the clock treats a long delay as a suspension.
+            // Wait for the entry being applied, so that a slow command delays the next tick and is treated as a
+            // suspension.
             _ = node.wait_applied(status.applied.index.next().min(status.raft.commit_index)).await;
         }
         // Only a leader has a cluster time to advance.

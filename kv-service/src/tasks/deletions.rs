@@ -1,24 +1,27 @@
 //! Lets the history exceed its size limit for a while after a large deletion, so that the deletion can be undone.
 //!
-//! The extra space, the *allowance*, follows the largest recent drop (*fall*) in the size of the live data. It is bounded
-//! by what the store held before, and balanced writes and deletes add nothing. The quota and full disks override it.
+//! The extra space, or *allowance*, is proportional to the largest recent drop (*fall*) in live data size. It is
+//! therefore bounded by the store's earlier size, and does not grow when writes and deletes balance out. The quota and
+//! the full-disk limit take precedence.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long deleted values stay under the default history limit: time for an operator to notice and undo a mistake.
+/// How long deleted values are retained under the default history limit, so that an operator can notice and undo a
+/// mistake.
 pub(crate) const UNDO_STAY: Duration = Duration::from_secs(3600);
 
-/// How long they stay under an explicit history limit. Without this grace period, a large deletion would trigger a
-/// compaction that aborts all watches and scans.
+/// How long deleted values are retained under an explicit history limit. Without this grace period, a large deletion
+/// would trigger a compaction that aborts all watches and scans.
 pub(crate) const WATCH_STAY: Duration = Duration::from_secs(30);
 
-/// How long they stay after a compaction at the deletion's revision, whose changes are still kept for watches.
+/// How long deleted values are retained after a compaction at the deletion's own revision. Watches can still read that
+/// revision.
 const COMPACTED_STAY: Duration = Duration::from_secs(10);
 
-/// The shortest time between two samples of a store that shrinks.
+/// The minimum sampling interval while the store is shrinking.
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +31,8 @@ struct Sample {
     bytes: u64,
 }
 
-/// Two sliding-window maxima: each queue keeps only the samples that are larger than all later ones.
+/// Tracks the sliding-window maxima of the live size and of its falls. Each queue keeps only samples larger than all
+/// later ones.
 #[derive(Debug)]
 pub(super) struct Deletions {
     stay: Duration,
@@ -44,7 +48,7 @@ impl Deletions {
         Self { stay, started_at: now, sizes: VecDeque::new(), falls: VecDeque::new(), inherited: None }
     }
 
-    /// `live` is the size of the keys and values.
+    /// Records a sample. `live` is the total size of the current keys and values.
     pub(super) fn measured(&mut self, now: Instant, live: u64, revision: u64, oldest_revision: u64) {
         if let Some(inherited) = self.inherited.as_mut().filter(|fall| fall.revision < oldest_revision) {
             inherited.bytes = 0;
@@ -71,7 +75,8 @@ impl Deletions {
         self.stay == UNDO_STAY && self.inherited.is_none() && self.started_at.elapsed() < self.stay
     }
 
-    /// Records a fall from before startup, at or before `revision`. Its time is unknown, so it counts from startup.
+    /// Records a fall that happened before startup, at or before `revision`. Its time is unknown, so retention is
+    /// measured from startup.
     pub(super) const fn inherit(&mut self, fall: u64, revision: u64) {
         self.inherited = Some(Sample { at: self.started_at, revision, bytes: fall });
     }

@@ -18,8 +18,8 @@ use super::deletions::{Deletions, UNDO_STAY};
 use super::retention::{Limits, live_bytes};
 use crate::store::Stats;
 
-/// The minimum memory for history, capped at half the capacity of very small nodes. Even after a compaction, it exceeds the
-/// 16 MiB of writes that can be in flight, so a watch that keeps up misses nothing.
+/// The minimum memory budget for history, capped at half the capacity on very small nodes. Even after a compaction, the
+/// retained history exceeds the 16 MiB of writes that can be in flight, so a watch that keeps up misses nothing.
 const MIN_SHARE_BYTES: u64 = 24 << 20;
 
 /// How often to log that memory limits the history.
@@ -28,7 +28,7 @@ const REMINDER: Duration = Duration::from_secs(24 * 3600);
 pub(super) struct HistorySize {
     beyond_setting: Deletions,
     beyond_share: Deletions,
-    /// The size of the store that the voters have memory for.
+    /// The largest store that fits in the voters' memory.
     ceiling: u64,
     now: Instant,
     remind_at: Instant,
@@ -39,7 +39,7 @@ const fn seven_eighths(bytes: u64) -> u64 {
 }
 
 impl HistorySize {
-    /// A large deletion may exceed `--history-size` for `deleted_stay`.
+    /// `deleted_stay` is how long the history may exceed `--history-size` after a large deletion.
     pub(super) const fn new(deleted_stay: Duration, now: Instant) -> Self {
         Self {
             beyond_setting: Deletions::new(deleted_stay, now),
@@ -58,7 +58,7 @@ impl HistorySize {
         }
     }
 
-    /// Whether the next compaction could remove a deletion from before the start of this process.
+    /// Whether the next compaction could discard a deletion made before this process started.
     pub(super) fn must_inherit(&self, limits: &Limits, stats: &Stats) -> bool {
         (self.beyond_setting.may_inherit() && stats.history_bytes > limits.history_bytes)
             || (self.beyond_share.may_inherit() && stats.history_bytes > self.share(stats))
@@ -88,13 +88,14 @@ impl HistorySize {
         limits.history_bytes.saturating_add(self.beyond_setting.allowance(self.now)).min(seven_eighths(free))
     }
 
-    /// The size that the store should not exceed before the next measurement. Peaks matter, because a restart replays them.
+    /// The size that the store should stay under until the next measurement. Even brief peaks matter, because log replay
+    /// reproduces them after a restart.
     pub(super) fn tolerated(&self, stats: &Stats) -> u64 {
         live_bytes(stats) + self.by_memory(stats) / 7 * 8
     }
 
-    /// If the history is too large, returns the size to which it must shrink. That is a quarter below its bound, not
-    /// counting deleted values, so that compactions are rare.
+    /// If the history is too large, returns its target size. To keep compactions rare, the target is 25% below the limit;
+    /// the allowance for deleted values is not reduced.
     pub(super) fn shrinks_to(&mut self, limits: &Limits, stats: &Stats) -> Option<u64> {
         let by_settings = self.by_settings(limits, stats);
         let allowed = by_settings.min(self.by_memory(stats));

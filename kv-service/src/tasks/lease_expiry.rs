@@ -28,10 +28,10 @@ use unapplied::Unapplied;
 /// records the lease's deadline, and the second removes the lease.
 const TICK: Duration = Duration::from_millis(100);
 
-/// The pause after a full entry of deadlines, which leaves time for the writes of clients.
+/// The pause after proposing a full batch of deadlines, to let client writes through.
 const RECORDING_PAUSE: Duration = Duration::from_millis(2);
 
-/// The maximum cost of the renewals in one call of [`LeaseTimes::renew`].
+/// The budget for permission checks in one call to [`LeaseTimes::renew`].
 const RENEWAL_COST: u64 = 4096;
 
 /// The times at which the leases expire. All clones share the same data.
@@ -50,11 +50,10 @@ impl LeaseTimes {
         self.times.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Renews leases at the cluster time `now`, see [`Times::renew`]. `store` and the entries in `following` together
-    /// contain all that was committed when the renewals arrived. This method must run on the task that applies
-    /// log entries.
+    /// Renews leases at cluster time `now`; see [`Times::renew`]. `store` plus the unapplied entries in `following` must
+    /// cover everything committed when the renewals arrived. Must run on the task that applies log entries.
     ///
-    /// If the checks of permissions take long, the result covers only the first leases.
+    /// Stops early once the permission checks use up their budget, so there may be fewer results than leases.
     pub(crate) fn renew(
         &self,
         (term, now): (Term, u64),
@@ -91,8 +90,7 @@ impl LeaseTimes {
         self.times().end(lease)
     }
 
-    /// While this node leads, ends the leases that were not renewed. Returns when the node has
-    /// stopped.
+    /// Expires unrenewed leases while this node is the leader. Returns when the node stops.
     pub(crate) async fn run(self, node: NodeHandle<Store>, clock: ClusterClock) {
         let observed = node.observe();
         let mut poller = Poller::new(&node);
@@ -102,7 +100,7 @@ impl LeaseTimes {
                 (seen.term, seen.own_term_committed)
             };
             if let Some(outdated) = self.times().take_outdated(leads.then_some(term)) {
-                // Freeing millions of leases takes long.
+                // Freeing millions of leases is slow, so do it on a blocking thread.
                 tokio::task::spawn_blocking(move || drop(outdated));
             }
             let (mut command, mut lags) = (None, false);

@@ -5,14 +5,14 @@
 //! matches each new change against the registered watches. So a change wakes only the watches that
 //! match it. A slow watch needs no queue, because its changes stay in the history.
 //!
-//! Invariant (no missed change): the notifier matches every change from a watch's `quiet_from` on against that
-//! watch. The watch waits only at a position from `quiet_from` on. So a change after its position wakes it.
+//! Invariant (no missed change): the notifier checks a watch against every change at or after its `quiet_from` revision,
+//! and the watch never waits at an earlier position. So any matching change after its position wakes it.
 //!
-//! A waiting watch needs no history, and a woken watch continues at the change that has woken it. So a
-//! compaction cancels a watch only if the compaction passes one of its changes, or if the watch is behind.
+//! A waiting watch needs no history, and a woken watch resumes at the change that woke it. So a compaction cancels a
+//! watch only if it discards a change that the watch has yet to read, or if the watch is still catching up.
 //!
-//! The notifier and the watches run on the workers, and read a [`Feed`]. The consensus thread creates the feeds. With
-//! few cores, it also matches a few changes against a few watches, because that costs less than waking a worker.
+//! The notifier and the watches run on worker threads and read a [`Feed`] created by the consensus thread. On machines
+//! with few cores, the consensus thread does small amounts of matching itself, which is cheaper than waking a worker.
 //!
 //! Invariant (paused): a watch registers and reads only while the notifier is [paused](Notifier::pause), with a feed
 //! that contains all changes that the notifier has processed.
@@ -41,7 +41,7 @@ use ranges::Ranges;
 /// The notifier goes idle after this much time without a watch.
 const IDLE: Duration = Duration::from_secs(5);
 
-/// The pause before the next attempt to read the store, after a read has failed.
+/// The retry delay after a failed read of the store.
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// The maximum number of watches that the consensus thread matches itself.
@@ -54,7 +54,7 @@ pub(crate) struct Notifier(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// The feed whose changes the notifier processes, or `None` while it is idle or the store loads a snapshot.
+    /// The feed being processed, or `None` while the notifier is idle or the store is loading a snapshot.
     feed: RwLock<Option<Feed>>,
     /// The number of registered watches.
     count: AtomicU64,
@@ -77,13 +77,13 @@ struct State {
 #[derive(Debug)]
 struct Watch {
     inbox: Arc<Inbox>,
-    /// The name of the watch in its inbox.
+    /// Identifies the watch within its inbox.
     label: i64,
-    /// No processed change from this revision on matches the watch.
+    /// None of the changes processed at or after this revision matched the watch.
     quiet_from: u64,
     /// The position of the watch while it waits.
     waits_from: Option<u64>,
-    /// The revision of the change that has last woken the watch.
+    /// The revision of the change that last woke the watch.
     woken_at: u64,
 }
 
@@ -130,8 +130,8 @@ impl Inbox {
 }
 
 impl Watch {
-    /// Records changes of the watched keys through the revision `last`. `first_from` returns the first of them from a
-    /// revision on.
+    /// Records that watched keys changed, most recently at revision `last`, and wakes the watch if needed.
+    /// `first_from(r)` must return the revision of the first matching change at or after `r`.
     fn changed(&mut self, last: u64, first_from: impl FnOnce(u64) -> u64) {
         self.quiet_from = self.quiet_from.max(last + 1);
         if let Some(from) = self.waits_from.take_if(|from| *from <= last) {
@@ -147,7 +147,7 @@ impl Notifier {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The backlog that the store must fill.
+    /// The backlog in which the store must keep compacted changes for the notifier.
     pub(crate) fn backlog(&self) -> Backlog {
         self.0.backlog.clone()
     }
@@ -157,7 +157,8 @@ impl Notifier {
         self.0.count.load(Ordering::Relaxed)
     }
 
-    /// Stops the notifier until the result is dropped. The result is the feed with the changes that have woken watches.
+    /// Pauses the notifier until the guard is dropped. The guard holds the current feed, which contains the changes that
+    /// woke watches.
     pub(crate) async fn pause(&self) -> RwLockReadGuard<'_, Option<Feed>> {
         self.0.feed.read().await
     }
@@ -172,7 +173,8 @@ impl Notifier {
         feed
     }
 
-    /// Registers a watch for the changes after `feed`, which [`follow`](Self::follow) has returned in the same pause.
+    /// Registers a watch for the changes after `feed`. The notifier must have stayed paused since
+    /// [`follow`](Self::follow) returned that feed.
     pub(crate) fn register(
         &self,
         feed: &Feed,
@@ -204,8 +206,7 @@ impl Notifier {
         }
     }
 
-    /// Matches changes against the watches until the time [`IDLE`] has passed without any watch. Returns `None`
-    /// if the node has stopped.
+    /// Matches changes against watches until there have been no watches for [`IDLE`]. Returns `None` if the node stops.
     async fn notify_until_idle(&self, node: &NodeHandle<Store>, workers: &Workers) -> Option<()> {
         let (mut busy_at, mut processed, mut next_index) = (Instant::now(), None, LogIndex::ZERO);
         loop {
@@ -218,7 +219,7 @@ impl Notifier {
                 let copy = |store: &Store| (store.history_feed(), store.stats().applied_index);
                 node.read(Consistency::Serializable, copy).await
             };
-            // A read waits while the store loads a snapshot.
+            // The read blocks while the store is loading a snapshot, so listen for that event and release the old feed.
             let read = tokio::select! {
                 biased;
                 () = self.0.backlog.replaced() => {
@@ -253,7 +254,7 @@ impl Notifier {
         }
     }
 
-    /// Drops the old history while the store loads a snapshot, because both may not fit in memory.
+    /// Drops the old history while the store is loading a snapshot, because the two may not fit in memory together.
     async fn release(self) {
         let _feed = self.0.feed.write().await.take();
     }
@@ -299,7 +300,7 @@ impl Notifier {
             ranges.find(&keys, |id, positions| wake(id, &revisions[positions]));
         });
         if let Some(first) = lost {
-            // Any watch may be affected. Each one reads the store to find out.
+            // Some changes were lost before they could be matched, so wake every watch to check the store itself.
             watches.values_mut().for_each(|watch| watch.changed(feed.revision(), |from| from.max(first)));
         }
         next.revision > feed.revision()
@@ -312,8 +313,8 @@ impl Registration {
         look(watches.get_mut(&self.id).expect("only `drop` removes a watch"), next)
     }
 
-    /// Makes the watch wait for a change from `revision` on. If such a change may exist already, puts the watch
-    /// into its inbox instead, and returns `false`.
+    /// Makes the watch wait for a change at or after `revision`. If one may already exist, queues the watch in its inbox
+    /// instead and returns `false`.
     pub(crate) fn wait_from(&self, revision: u64) -> bool {
         self.with(|watch, _| {
             watch.waits_from = (revision >= watch.quiet_from).then_some(revision);
@@ -324,8 +325,7 @@ impl Registration {
         })
     }
 
-    /// Returns the first revision from `revision` on that may contain a change of the watched keys. `revision`
-    /// must be the position of the watch.
+    /// Advances `revision`, which must be the watch's position, past revisions known not to affect the watched keys.
     pub(crate) fn skip_quiet(&self, revision: u64) -> u64 {
         self.with(|watch, next| {
             revision.max(if watch.waits_from.is_some() { next.revision } else { watch.woken_at })

@@ -32,14 +32,15 @@ const MIN_PAUSE: Duration = Duration::from_millis(5);
 /// An upper bound on the store's growth rate, used to schedule the next measurement before it can far exceed its quota.
 const MAX_BYTES_PER_MICROSECOND: u64 = 500;
 
-/// From this size on, an idle store frees its compacted revisions without pauses.
+/// With at least this much compacted history left to free, an idle store is polled at the shortest interval to free it
+/// sooner.
 const MUCH_COMPACTED_BYTES: u64 = 16 << 20;
 
 /// The minimum memory budget for copies of the store, however small the quota.
 const MIN_COPY_BYTES: u64 = 16 << 20;
 
-/// The time between two compactions by number of revisions, as in etcd. With shorter pauses, a small number would abort
-/// the scans and watches of a busy store.
+/// The interval between compactions by revision count, as in etcd. With a low count, more frequent compactions would
+/// abort scans and watches on a busy store.
 const COUNT_EVERY: Duration = Duration::from_secs(300);
 
 /// The minimum time between two [`Mark`]s. A mark records the store's revision at a point in time,
@@ -87,7 +88,7 @@ impl Quota {
         Self { bytes: Arc::new(bytes.into()), ..Self::default() }
     }
 
-    /// The size that the quota and the memory allow.
+    /// The effective size limit: the quota or the memory ceiling, whichever is lower.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -128,7 +129,8 @@ pub(crate) async fn run(
             let seen = observed.borrow();
             (seen.own_term_committed, seen.term, seen.lacks_room)
         };
-        // The size of the store is final once this node leads, and has applied the entries of earlier terms.
+        // A measurement is authoritative only once this node is the leader and has applied all entries from earlier
+        // terms.
         let follows = !quota.is_measured_in(term);
         let is_final =
             follows && leads && node.status().await.is_some_and(|status| status.applied.term == term);
@@ -177,13 +179,13 @@ pub(crate) async fn run(
     }
 }
 
-/// Reads the whole history, on another thread.
+/// Scans the whole history on a blocking thread to find the largest drop in live data size.
 async fn largest_fall(node: &NodeHandle<Store>) -> u64 {
     let Ok(store) = node.read(Consistency::Serializable, Store::clone).await else { return 0 };
     spawn_blocking(move || store.largest_fall()).await.unwrap_or(0)
 }
 
-/// Removes the history before `revision`, and as much more as is necessary to keep at most `bytes`.
+/// Compacts the history at `revision`, or further if needed to shrink it to `bytes`.
 async fn compact(
     node: &NodeHandle<Store>,
     clock: &ClusterClock,
@@ -214,8 +216,7 @@ fn pause(quota: u64, stats: &Stats, is_changing: bool) -> Duration {
     }
 }
 
-/// Ends idle sessions, for example of clients that have crashed. A client that still runs opens a
-/// new session for its next request.
+/// Closes idle sessions, such as those of crashed clients. A live client opens a new session for its next request.
 async fn end_idle_sessions(node: &NodeHandle<Store>, clock: &ClusterClock, term: Term) {
     let idle_since = clock.micros(term).saturating_sub(SESSION_IDLE.as_micros() as u64);
     let look = move |store: &Store| store.has_idle_session(idle_since);
@@ -252,7 +253,7 @@ fn report(is_reached: bool, quota: u64) {
 struct History {
     /// The recorded measurements, in ascending order of their revisions.
     marks: VecDeque<Mark>,
-    /// When the revisions were last counted.
+    /// When compaction by revision count was last considered.
     counted_at: Option<Instant>,
     /// The oldest revision at the last measurement, if the store was above its quota then.
     exceeded_from: Option<u64>,
@@ -284,7 +285,7 @@ impl History {
         is_stuck || live_bytes(stats) >= quota
     }
 
-    /// If a compaction by number is due, returns the revision that is `kept` revisions before the newest one.
+    /// If a compaction by revision count is due, returns its target: the newest revision minus `kept`.
     fn surplus(&mut self, kept: u64, stats: &Stats, now: Instant) -> Option<u64> {
         if now < *self.counted_at.get_or_insert(now) + COUNT_EVERY {
             return None;

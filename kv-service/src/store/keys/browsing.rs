@@ -8,7 +8,7 @@ use kv_client::command::{KeyMeta, KeyRange, prefix_end};
 
 use super::{Change, Keys, Version, bounds};
 
-/// A page ends after the entry with which its keys exceed this size.
+/// A page ends once the total size of its keys exceeds this limit.
 const PAGE_KEY_BYTES: usize = 64 << 10;
 
 /// A page of changes ends after this many searches and visited changes, even if it has found nothing.
@@ -17,10 +17,10 @@ const PAGE_STEPS: usize = 50_000;
 /// Only this many changes of a revision are inspected to tell whether it has puts or deletions.
 const INSPECTED_CHANGES: usize = 10_000;
 
-/// A revision lists at most this many of its keys.
+/// The maximum number of keys listed per revision.
 const LISTED_CHANGES: usize = 5;
 
-/// With at most this many keys, their last change is quicker to find than by a search of the history.
+/// For up to this many keys, checking each key's last change is faster than searching the history.
 const FEW_KEYS: usize = 1000;
 
 /// A key, or a directory: all keys that share a prefix up to the next slash.
@@ -39,7 +39,7 @@ pub(crate) struct Level {
     pub(crate) next: Option<Vec<u8>>,
 }
 
-/// What one revision has changed in the requested keys.
+/// One revision's changes to the requested keys.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Revision {
     pub(crate) revision: u64,
@@ -64,14 +64,14 @@ pub(crate) struct ChangeFilter {
 
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    /// The newest comes first.
+    /// Newest first.
     pub(crate) revisions: Vec<Revision>,
-    /// The revision before which the next page continues.
+    /// The `before` value for the next page.
     pub(crate) next: Option<u64>,
 }
 
 impl Keys {
-    /// Lists the entries that start with `prefix`, from the key `from` on. `ranges` are within the prefix.
+    /// Lists the entries under `prefix`, starting at the key `from`. `ranges` must lie within the prefix.
     pub(in crate::store) fn level(
         &self,
         prefix: &[u8],
@@ -112,7 +112,7 @@ impl Keys {
         intersections(ranges, part).map(|range| self.live.count(bounds(range, &[])) as u64).sum()
     }
 
-    /// Lists the versions of a key from revisions between `after` and `before`. The last one can be older than the history.
+    /// Lists a key's versions between the revisions `after` and `before`. The oldest version may predate the history.
     pub(in crate::store) fn versions_of(&self, key: &[u8], filter: ChangeFilter) -> Changes {
         let ChangeFilter { after, before, limit, only_deletes } = filter;
         let Some(newest) = self.get(key).or_else(|| self.gone.get(key)) else { return Changes::default() };
@@ -146,7 +146,7 @@ impl Keys {
         page
     }
 
-    /// Lists the revisions between `after` and `before` that have changed a key in `ranges`.
+    /// Lists the revisions between `after` and `before` that changed a key in `ranges`.
     pub(in crate::store) fn recent(&self, ranges: &[KeyRange<'_>], filter: ChangeFilter) -> Changes {
         let ChangeFilter { after, before, limit, only_deletes } = filter;
         let first = self.oldest_watchable().max(after.saturating_add(1));
@@ -175,7 +175,7 @@ impl Keys {
         page
     }
 
-    /// No later revision has changed a key in `ranges`.
+    /// Returns an upper bound on the last revision that changed a key in `ranges`.
     fn last_change_bound(&self, ranges: &[KeyRange<'_>]) -> u64 {
         if ranges.iter().map(|range| self.count_with_deleted(*range)).sum::<usize>() > FEW_KEYS {
             return self.revision();
@@ -215,7 +215,7 @@ fn listed(version: &Version) -> (Vec<u8>, Option<Bytes>) {
     (version.key().to_vec(), (!version.is_tombstone()).then(|| version.shared_value()))
 }
 
-/// The parts of `ranges` within `part`.
+/// Clips `ranges` to `part`.
 pub(in crate::store) fn intersections<'a>(
     ranges: &'a [KeyRange<'a>],
     part: KeyRange<'a>,

@@ -12,20 +12,20 @@ use super::Keys;
 use super::history::History;
 use super::tree::Tree;
 
-/// The maximum number of keys that the check of a compacted watch visits, so that the check is quick.
+/// The maximum number of keys to scan when checking whether a watch missed a compacted change.
 const QUICK_KEYS: usize = 1000;
 
-/// The limits of the history.
+/// How far back clients can read and watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::store) struct Horizon {
     /// The oldest revision that can be read.
     pub(in crate::store) oldest: u64,
-    /// A watch from this revision or from an earlier one is always refused.
+    /// Watches that start at or before this revision are always rejected.
     pub(in crate::store) forgotten: u64,
 }
 
 impl Horizon {
-    /// The limits after a compaction in cluster version 1, which also removes the changes of `oldest`.
+    /// The horizon after a compaction in cluster version 1, which also discards the changes made at `oldest`.
     pub(in crate::store) const fn of_version_1(oldest: u64) -> Self {
         Self { oldest, forgotten: if oldest > super::FIRST_REVISION { oldest } else { 0 } }
     }
@@ -54,7 +54,7 @@ impl Keys {
         if forgotten < oldest { oldest } else { oldest + 1 }
     }
 
-    /// Whether the history has all changes of `range` from `revision` on.
+    /// Whether the history contains every change to `range` at or after `revision`.
     pub(in crate::store) fn has_changes_from(&self, revision: u64, range: KeyRange<'_>) -> bool {
         let is_older = |version: &super::Version| version.revision() < revision;
         revision >= self.oldest_watchable()
@@ -76,8 +76,8 @@ impl Keys {
         self.horizon = Horizon { oldest: revision, forgotten: revision - 1 };
     }
 
-    /// Like [`compact_before`](Self::compact_before), but allows the watches that have missed nothing.
-    /// `revision` can be the next revision. The store then creates it without changes, so that no change remains.
+    /// Like [`compact_before`](Self::compact_before), but still allows older watches that missed nothing. If `revision`
+    /// is the next revision, it is created empty, which clears the whole history.
     pub(in crate::store) fn trim_before(&mut self, revision: u64) {
         let forgotten = self.horizon.forgotten.max(self.changes.last_deletion(revision - 1));
         let is_next = revision > self.revision();
@@ -88,8 +88,7 @@ impl Keys {
         self.horizon = Horizon { oldest: revision, forgotten };
     }
 
-    /// Removes the whole history. `horizon.oldest` becomes the current revision, and must be higher than the
-    /// previous one.
+    /// Discards the whole history and advances to revision `horizon.oldest`, which must be above the current revision.
     pub(in crate::store) fn skip_to(&mut self, horizon: Horizon) {
         self.gone = Tree::default();
         self.changes = History::new(horizon.oldest);

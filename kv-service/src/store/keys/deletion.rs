@@ -6,18 +6,18 @@ use kv_client::command::KeyRange;
 
 use super::{Draft, Keys, Version, bounds, prefetch};
 
-/// Fewer keys than this are deleted one by one.
+/// Below this count, keys are deleted one by one.
 const FEW: usize = 32;
 
 /// The number of keys in a group.
 const GROUP: usize = 512;
 
-/// A deletion of this many keys gets no skip links in the history. Few such deletions fit in the history, so a search can
-/// step through them one by one.
+/// Deletions of at least this many keys are recorded without skip links. The history can hold only a few deletions this
+/// large, so a search can step through them one by one.
 const UNLINKED: usize = 1 << 14;
 
 impl Keys {
-    /// Deletes the keys of a range, and returns their number.
+    /// Deletes the keys in a range and returns how many there were.
     pub(in crate::store) fn delete_range(&mut self, draft: &mut Draft, range: KeyRange<'_>) -> usize {
         let bounds = bounds(range, &[]);
         let count = self.live.count(bounds);
@@ -63,8 +63,8 @@ impl Keys {
         }
     }
 
-    /// Records one group of a deletion of `total` keys. `removed` are successive keys of a range or of a lease,
-    /// which `live` no longer contains.
+    /// Records one group within a bulk deletion of `total` keys. `removed` holds consecutive keys of the range or lease,
+    /// already removed from `live`.
     fn record_deletions(&mut self, draft: &mut Draft, removed: Vec<Version>, total: usize) {
         prefetch::values(removed.iter());
         removed.iter().for_each(|old| self.subtract(old));

@@ -14,25 +14,24 @@ use super::prefetch::AT_ONCE;
 use super::queue::Queue;
 use super::version::Version;
 
-/// The estimated memory that a change uses in addition to its key and its old value, in bytes.
+/// Estimated memory overhead per change, in bytes, excluding its key and old value.
 const CHANGE_BYTES: u64 = 128;
 
 /// A position before all changes.
 pub(super) const NOWHERE: u64 = 0;
 
-/// The number of new changes whose `earlier` links are computed together.
+/// Batch size for computing `earlier` links.
 const LINKED_AT_ONCE: u64 = AT_ONCE as u64;
 
-/// A change gets no `earlier` link if the previous change of its key is more than this many revisions old.
-/// Reading such an old change misses the CPU cache. A key has at most one such gap in this many
-/// revisions, so a search can cross the gaps one by one.
+/// The `earlier` link is omitted if the key's previous change is more than this many revisions old, because reading that
+/// change would miss the CPU cache. Gaps this long are necessarily rare, so a search can cross them one by one.
 const MAX_LINKED_GAP: u64 = 1 << 16;
 
 /// The changes of all revisions after the oldest readable revision, sorted by revision and key.
 ///
-/// Each change refers to the previous change of the same key, and most changes of a busy key also link to a
-/// still earlier one. So a search finds the version of a key at any revision in O(log n) steps, if the key
-/// has n changes. Each gap of more than [`MAX_LINKED_GAP`] revisions between them adds O(log n) steps.
+/// Each change refers to the previous change of the same key, and most changes of a hot key also have a skip link to an
+/// earlier change. Finding a key's version at any revision therefore takes O(log n) steps for a key with n changes, plus
+/// O(log n) for each gap of more than [`MAX_LINKED_GAP`] revisions between changes.
 ///
 /// Invariant (ends): `ends` has an item for every readable revision.
 #[derive(Clone, Debug)]
@@ -52,9 +51,9 @@ pub(in crate::store) struct History {
 struct End {
     /// The position after the last change of the revision.
     position: u64,
-    /// The estimated memory of all changes through the revision, in bytes. See [`History::added`].
+    /// The value of [`History::added`] at the end of this revision.
     added: u64,
-    /// The last revision through this one that has deleted a key, or 0 if none is known.
+    /// The latest revision, up to and including this one, that deleted a key, or 0 if none is known.
     deletion: u64,
 }
 
@@ -69,10 +68,10 @@ pub(in crate::store) struct Change {
     previous: u64,
     /// The position of an earlier change of the key, or [`NOWHERE`]. A search uses it to skip changes.
     earlier: u64,
-    /// The key has 2^`level` - 1 changes after `earlier`, up to and including this change. 0 until `link` has
-    /// processed the change, and after a long gap.
+    /// The `earlier` link spans 2^`level` - 1 changes of the key, including this one. Zero until `link` has processed the
+    /// change, or if the gap to the previous change exceeds [`MAX_LINKED_GAP`].
     level: u8,
-    /// Records execution order: in a revision's n-th slot, the offset to the change that was made n-th.
+    /// Records execution order: a revision's n-th slot holds the offset from that slot to the n-th change executed.
     to_nth: i32,
     /// Whether the same revision has an earlier change of the key.
     pub(in crate::store) is_repeated: bool,
@@ -85,11 +84,11 @@ pub(in crate::store) struct Change {
 pub(in crate::store) struct Draft {
     pub(in crate::store) revision: u64,
     changes: SmallVec<[Change; 1]>,
-    /// The position of the first change that [`History::append_deletions`] has added.
+    /// The position of the first change added by [`History::append_deletions`].
     first_appended: Option<u64>,
-    /// Whether those changes are out of order.
+    /// Whether the appended changes are out of key order.
     is_unsorted: bool,
-    /// Whether the history remembers the order in which the changes were made.
+    /// Whether to record the execution order of the changes.
     pub(in crate::store) keeps_order: bool,
 }
 
@@ -114,7 +113,7 @@ impl History {
         self.ends.get(revision).map_or(0, |end| self.added - end.added)
     }
 
-    /// The estimated memory of all changes that are not released, in bytes.
+    /// The estimated memory of all changes not yet freed, in bytes.
     pub(super) const fn bytes(&self) -> u64 {
         self.added - self.released
     }
@@ -123,7 +122,7 @@ impl History {
         self.bytes() - self.bytes_after(self.oldest)
     }
 
-    /// Returns the oldest readable revision after which the changes need at most `bytes` bytes.
+    /// Returns the oldest readable revision such that all later changes fit in `bytes`.
     pub(super) fn oldest_within(&self, bytes: u64) -> u64 {
         partition_point(self.oldest..self.newest(), |revision| self.bytes_after(revision) > bytes)
     }
@@ -168,8 +167,8 @@ impl History {
         self.ends.push(End { position: self.changes.end(), added: self.added, deletion });
     }
 
-    /// Adds deletions to a draft, as pairs of a version and its tombstone in ascending order. They go directly into
-    /// the queue, which saves a copy. The changes of this revision then get no `earlier` links.
+    /// Adds deletions to a draft, as (version, tombstone) pairs in key order. They go directly into the queue to save a
+    /// copy, and no `earlier` links are computed for this revision.
     pub(super) fn append_deletions(
         &mut self,
         draft: &mut Draft,
@@ -193,7 +192,7 @@ impl History {
         self.changes.push(Some(change));
     }
 
-    /// Commits a draft that has changes in the queue, from the position `first` on.
+    /// Commits a draft that already appended changes to the queue, starting at position `first`.
     fn commit_appended(&mut self, draft: Draft, first: u64) {
         if draft.is_unsorted || !draft.changes.is_empty() {
             self.added -= self.bytes_after(self.newest());
@@ -211,14 +210,13 @@ impl History {
         self.ends.push(End { position: self.changes.end(), added: self.added, deletion });
     }
 
-    /// Returns the last revision through `revision` that has deleted a key, or 0. Ignores the revisions
-    /// before the start of this history.
+    /// Returns the latest revision at or before `revision` that deleted a key, or 0. Ignores revisions before the start
+    /// of this history.
     pub(super) fn last_deletion(&self, revision: u64) -> u64 {
         self.ends.get(revision).map_or(0, |end| end.deletion)
     }
 
-    /// Computes the `earlier` links of new changes. Searches are correct without these links, but skip
-    /// nothing.
+    /// Computes the `earlier` links of new changes. The links only speed up searches and are not needed for correctness.
     fn link(&mut self, positions: Range<u64>) {
         // The older changes are rarely in the CPU cache. Reading them in separate short loops lets
         // the CPU overlap the cache misses.
@@ -237,8 +235,8 @@ impl History {
         }
     }
 
-    /// Returns the position of the previous change of the key that changed at `position`, or [`NOWHERE`] if
-    /// no such change is readable. Returns `None` if the gap is above [`MAX_LINKED_GAP`].
+    /// Given the change at `position`, returns the position of the same key's previous change, or [`NOWHERE`] if none is
+    /// readable. Returns `None` if the gap exceeds [`MAX_LINKED_GAP`].
     fn previous_position(&self, position: u64) -> Option<u64> {
         let change = self.get(position)?;
         Some(self.position(change.recent_previous()?, change.new.key()))
@@ -246,8 +244,8 @@ impl History {
 
     /// Returns `earlier` and `level` for the change that follows the change at `previous`.
     ///
-    /// If the link of that change and the link of its target skip the same number of changes, the new link
-    /// jumps over both. This scheme (skew-binary jump pointers) gives searches in O(log n).
+    /// If the two successive links from `previous` span the same number of changes, the new link jumps over both. This
+    /// scheme (skew-binary jump pointers) makes searches O(log n).
     fn link_after(&self, previous: u64) -> (u64, u8) {
         match self.get(previous).and_then(|first| Some((first, self.get(first.earlier)?))) {
             Some((first, second)) if first.level == second.level => (second.earlier, first.level + 1),
@@ -264,8 +262,7 @@ impl History {
         self.search(newest, revision).last()?.old_since(revision)
     }
 
-    /// Returns the changes that a search visits, from the change that has created `newest` back to the key's
-    /// first change after `revision`.
+    /// Returns the search path from the change that created `newest` back to the key's first change after `revision`.
     fn search<'a>(&'a self, newest: &'a Version, revision: u64) -> impl Iterator<Item = &'a Change> {
         let (later, key) = (self.end_of(revision), newest.key());
         successors(self.get(self.position(newest.revision(), key)), move |change| match change {
@@ -275,8 +272,8 @@ impl History {
         })
     }
 
-    /// Returns the changes at `revision` and at later revisions. Of the changes at `revision`, returns
-    /// only those whose keys are greater than `after`. Of several changes of a key in one revision, returns the last.
+    /// Iterates over the changes in (revision, key) order, starting just past the key `after` in `revision`. If a
+    /// revision changed a key more than once, only the last change is returned.
     pub(super) fn from<'a>(
         &'a self,
         revision: u64,
@@ -286,7 +283,7 @@ impl History {
         (first..).map_while(|position| self.get(position)).filter(|change| !change.is_superseded)
     }
 
-    /// Returns all changes from `revision` on in the order in which they were made, without the first `skipped`.
+    /// Iterates over the changes in execution order, starting at `revision` and omitting the first `skipped`.
     pub(super) fn as_made(&self, revision: u64, skipped: u64) -> impl Iterator<Item = &Change> {
         (self.positions(revision).start + skipped..).map_while(|position| match self.get(position)? {
             change @ Change { to_nth: 0, .. } => Some(change),
@@ -331,12 +328,12 @@ impl History {
         (self.end_of(self.oldest)..).map_while(|position| Some((position, self.get(position)?)))
     }
 
-    /// The version that the change at this position has replaced.
+    /// The version replaced by the change at `position`.
     pub(super) fn replaced_version(&mut self, position: u64) -> Option<&mut Version> {
         self.changes.get_mut(position)?.as_mut()?.old.as_mut()
     }
 
-    /// The version that the last change of this key at this revision has created, if that change is readable.
+    /// Finds the last change with the same key and revision as `like` and returns its new version, unless compacted.
     pub(super) fn created_version(&mut self, like: &Version) -> Option<&mut Version> {
         let position = self.position(like.revision(), like.key());
         Some(&mut self.changes.get_mut(position)?.as_mut()?.new)
@@ -395,8 +392,8 @@ impl Change {
         }
     }
 
-    /// Returns the replaced version, if the key already had this version at `revision`. The call does not
-    /// access the version's memory, which may be outside the CPU cache.
+    /// Returns the replaced version if it was already current at `revision`. Avoids dereferencing the version, which
+    /// could miss the CPU cache.
     pub(in crate::store) fn old_since(&self, revision: u64) -> Option<&Version> {
         self.old.as_ref().filter(|_| self.previous <= revision)
     }
@@ -410,7 +407,7 @@ impl Change {
         self.bytes_with(|version| version.value().len())
     }
 
-    /// The estimated memory of the change, if `value_bytes` returns the length of a value.
+    /// The estimated memory of the change, using `value_bytes` to measure values.
     pub(super) fn bytes_with(&self, value_bytes: impl Fn(&Version) -> usize) -> u64 {
         let kept = if self.is_superseded { Some(&self.new) } else { self.old.as_ref() };
         let old_value = kept.map_or(0, value_bytes);

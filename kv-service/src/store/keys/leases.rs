@@ -15,13 +15,12 @@ use super::tree::{Bounds, Keyed, Tree};
 use crate::store::hash::HashSum;
 use crate::store::record;
 
-/// The maximum length of the journal.
 const JOURNAL_LENGTH: u64 = 1 << 17;
 
 /// A lease. When a lease ends, the store deletes the keys that belong to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// The id of the lease. After the end of the lease, a new lease can have the same id.
+    /// The lease id, which may be reused after the lease ends.
     pub id: u64,
     /// The TTL in milliseconds.
     pub ttl_ms: u64,
@@ -32,14 +31,13 @@ pub struct Lease {
     pub deadline: u64,
 }
 
-/// The list of all leases at one moment. A clone takes constant time.
+/// A point-in-time view of all leases. Cloning takes constant time.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseList(OrdMap<u64, Lease>);
 
 impl LeaseList {
-    /// Returns the leases that are different in the list `later`, each with its id and its new
-    /// state. `None` means that the lease has ended. The running time depends on the number of
-    /// differences, and not on the number of leases.
+    /// Returns the id and new state of each lease that differs in `later`. `None` means that the lease has ended. The
+    /// running time depends on the number of differences, not on the number of leases.
     pub fn changes_to(&self, later: &Self) -> impl Iterator<Item = (u64, Option<Lease>)> {
         self.0.diff(&later.0).map(|change| match change {
             DiffItem::Add(id, lease) | DiffItem::Update { new: (id, lease), .. } => (*id, Some(*lease)),
@@ -50,15 +48,14 @@ impl LeaseList {
 
 /// All leases, and the keys that belong to them. A clone takes constant time.
 ///
-/// Invariant (keys): for each key that exists and has a lease, `keys` contains the lease and the
-/// key.
+/// Invariant (keys): `keys` holds a (lease, key) entry for every live key that is attached to a lease.
 #[derive(Clone, Debug, Default)]
 pub(in crate::store) struct Leases {
     by_id: OrdMap<u64, Lease>,
     keys: Tree<Attached>,
     sum: HashSum,
-    /// The ids of the leases that have changed last, so that the leader can follow the changes in small steps.
-    /// The journal is not part of the replicated state.
+    /// The ids of recently changed leases, which let the leader track changes incrementally. Not part of the replicated
+    /// state.
     journal: Queue<u64>,
 }
 
@@ -78,7 +75,7 @@ fn attached(lease: u64, key: &[u8]) -> SmallVec<[u8; 128]> {
     bytes
 }
 
-/// Calls `use_bounds` with the bounds of the keys of a lease that are not less than `from`.
+/// Calls `use_bounds` with the index range that covers the lease's keys, starting at `from`.
 fn within<R>(lease: u64, from: &[u8], use_bounds: impl FnOnce(Bounds<'_>) -> R) -> R {
     let next = lease.checked_add(1).map(u64::to_be_bytes);
     let end = next.as_ref().map_or(Bound::Unbounded, |next| Bound::Excluded(&next[..]));
@@ -97,7 +94,7 @@ impl Leases {
         Some(())
     }
 
-    /// Sets the deadline of the lease `id`, if the entry `granted` has created it.
+    /// Sets the deadline of lease `id`, provided that it was granted at log index `granted`.
     pub(in crate::store) fn set_deadline(&mut self, id: u64, granted: u64, deadline: u64) {
         let Some(lease) = self.by_id.get_mut(&id).filter(|lease| lease.granted == granted) else { return };
         self.sum.remove(&record::lease(*lease));
@@ -113,12 +110,12 @@ impl Leases {
         }
     }
 
-    /// The number of changes of leases since the store was created or restored.
+    /// The number of lease changes since the store was created or restored.
     pub(in crate::store) const fn change_count(&self) -> u64 {
         self.journal.end()
     }
 
-    /// Returns the lease of the change with this number, or `None` if the journal does not contain the change.
+    /// Returns the lease id in journal entry `number`, or `None` if that entry is not in the journal.
     pub(in crate::store) fn changed(&self, number: u64) -> Option<u64> {
         self.journal.get(number).copied()
     }
@@ -151,7 +148,7 @@ impl Leases {
         self.by_id.range(from..).map(|(_, lease)| *lease)
     }
 
-    /// The greatest id of all leases, or `None` if there is no lease.
+    /// The highest lease id, if any.
     pub(in crate::store) fn last(&self) -> Option<u64> {
         self.by_id.get_max().map(|(lease, _)| *lease)
     }
@@ -173,7 +170,7 @@ impl Leases {
         self.keys_from(lease, &[])
     }
 
-    /// Returns the keys of a lease that are not less than `from`, in ascending order.
+    /// Returns a lease's keys in ascending order, starting at `from`.
     pub(in crate::store) fn keys_from<'a>(
         &'a self,
         lease: u64,
@@ -187,7 +184,7 @@ impl Leases {
         within(lease, &[], |bounds| self.keys.count(bounds))
     }
 
-    /// Records that the keys of a lease from `from` through `through` no longer exist.
+    /// Detaches the keys in `from..=through` from a lease.
     pub(super) fn detach(&mut self, lease: u64, from: &[u8], through: &[u8]) {
         if lease == 0 || from == through {
             return self.moved(from, lease, 0);

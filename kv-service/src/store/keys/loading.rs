@@ -7,12 +7,12 @@ use kv_client::command::KeyValue;
 
 use super::{HashSum, KEY_BYTES, Keys, Version};
 
-/// A value's part of the state hash, followed by its length.
+/// A value's contribution to the state hash, followed by the value's length.
 type Digest = [u8; HASH_BYTES + size_of::<u32>()];
 
 const HASH_BYTES: usize = size_of::<u128>();
 
-/// What a load keeps in memory. It reads and checks the whole input in each case.
+/// What to keep in memory while loading. The whole input is always read and verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keep {
     Everything,
@@ -26,7 +26,7 @@ pub(crate) enum Keep {
 pub(in crate::store) struct Loading {
     pub(in crate::store) keep: Keep,
     digest: Digest,
-    /// The last revision that the following sums include.
+    /// The last revision included in `history_bytes` and `below_peak`.
     counted: u64,
     history_bytes: u64,
     /// How far the size of the live data is below its peak so far.
@@ -64,7 +64,8 @@ impl Loading {
         (version.key().len() + self.value_bytes(version)) as u64 + KEY_BYTES
     }
 
-    /// Call this after each [`Keys::commit`]. The horizon stays, because the state hash covers it.
+    /// Must be called after each [`Keys::commit`]. Leaves the compaction horizon unchanged, because it is part of the
+    /// state hash.
     pub(in crate::store) fn committed(&mut self, keys: &mut Keys) {
         let revision = keys.revision();
         if self.keep == Keep::Everything || revision <= self.counted.max(keys.history_start()) {
@@ -82,7 +83,8 @@ impl Loading {
         keys.release(usize::MAX, 0..=0);
     }
 
-    /// Corrects the hash and size in `keys` to those of the real values. Returns the size of the whole history.
+    /// Makes the hash and size in `keys` reflect the original values instead of their digests. Returns the full history
+    /// size.
     pub(in crate::store) fn finish(&self, keys: &mut Keys) -> u64 {
         if self.keep == Keep::Summary {
             let mut sum = HashSum::default();

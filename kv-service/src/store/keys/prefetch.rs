@@ -1,12 +1,12 @@
-//! Loads data into the CPU cache before the store needs it. Prefetching changes no result.
+//! Loads data into the CPU cache before the store needs it. Prefetching never affects results.
 //!
 //! In a large store, a put waits for about ten cache misses, and each miss depends on the previous
 //! one. Even a small store has misses, because its versions are scattered in memory.
 //! The misses of different keys are independent. So this module performs each step of the lookup
 //! for many keys in one short loop, which lets the CPU overlap their misses.
 //!
-//! The module uses ordinary loads, not prefetch instructions. The CPU also stalls at those
-//! instructions, and puts are not clearly faster with them.
+//! The module uses ordinary loads, because prefetch instructions also stall the CPU and do not make puts measurably
+//! faster.
 
 use std::hint::black_box;
 
@@ -14,13 +14,13 @@ use arrayvec::ArrayVec;
 
 use super::{Keys, Version};
 
-/// The maximum number of keys in one prefetch. Their data fits into the first-level cache.
+/// The maximum number of keys per prefetch, chosen so that their data fits in the L1 cache.
 pub(in crate::store) const AT_ONCE: usize = 32;
 
 /// The number of bytes in a cache line.
 const LINE_BYTES: usize = 64;
 
-/// The number of prefetched cache lines of a value. The CPU itself prefetches the rest of a long value.
+/// Cache lines to prefetch per value. The hardware prefetcher handles the rest of a long value.
 const VALUE_LINES: usize = 6;
 
 /// Consumes the iterator and discards the numbers. Computing them loads their source data into the cache.
@@ -33,7 +33,7 @@ pub(in crate::store) fn in_groups<T, E>(
     items: impl Iterator<Item = T>,
     mut visit: impl FnMut(&[T]) -> Result<(), E>,
 ) -> Result<(), E> {
-    // A group can have several KiB, so the loop refills it in place.
+    // A group can occupy several KiB, so refill it in place.
     let mut group = ArrayVec::<_, AT_ONCE>::new();
     for item in items {
         group.push(item);

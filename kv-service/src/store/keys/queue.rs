@@ -22,8 +22,7 @@ type Root<T> = Node<Node<Node<T>>>;
 /// queue and accessing an item take constant time. The items are in radix trees with three levels. The first
 /// change after a clone copies three nodes, and one pointer for each [`PER_ROOT`] items.
 ///
-/// Invariant (roots): the first root is the one for the position `start`. All slots outside of
-/// `start..end` contain the default value.
+/// Invariant (roots): the first root covers position `start`. All slots outside `start..end` hold the default value.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue<T> {
     roots: Arc<VecDeque<Root<T>>>,
@@ -86,7 +85,7 @@ impl<T: Clone + Default> Queue<T> {
         item
     }
 
-    /// Removes and returns the items from the position `from` on.
+    /// Removes and returns the items at or after position `from`.
     pub(super) fn split_off(&mut self, from: u64) -> Vec<T> {
         (from..mem::replace(&mut self.end, from)).map(|position| mem::take(self.slot(position))).collect()
     }
@@ -107,7 +106,7 @@ impl<T: Clone + Default> Queue<T> {
     }
 }
 
-/// Returns the slots of a node for a change. Creates a missing node, and copies a shared one.
+/// Returns a node's slots for writing. Creates the node if it is missing, and copies it if it is shared.
 #[inline]
 fn slots<T: Clone + Default>(node: &mut Node<T>) -> &mut [T; WIDTH] {
     #[cold]

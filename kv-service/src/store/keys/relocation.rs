@@ -9,7 +9,7 @@ use foldhash::{HashMap, HashSet};
 use super::history::NOWHERE;
 use super::{Keys, Version};
 
-/// The pages of mimalloc, for blocks up to these sizes. A larger block has its own page.
+/// mimalloc's page sizes, by maximum block size. Larger blocks each occupy their own page.
 const PAGES: [PageKind; 2] = [
     PageKind { largest_block: 10 << 10, bytes: 64 << 10 },
     PageKind { largest_block: 80 << 10, bytes: 512 << 10 },
@@ -31,7 +31,7 @@ struct Page {
 }
 
 impl Page {
-    /// Returns the page of a version, and the size of its block.
+    /// Returns the page that holds a version, and the version's block size.
     fn of(version: &Version) -> Option<(Self, usize)> {
         let (address, length) = version.allocation();
         let block = mimalloc::good_size(length);
@@ -45,14 +45,14 @@ impl Page {
     }
 }
 
-/// The versions that are still to be moved. The plan keeps them in memory.
+/// The versions still to be moved. The plan holds references to them, so they cannot be freed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Relocation {
-    /// Each version with the position of the change that has replaced it. The sparsest page comes last.
+    /// Each version, with the position of the change that replaced it. The sparsest page comes last.
     versions: Vec<(Version, u64)>,
-    /// The pages that have received a version.
+    /// The pages that versions have been moved into.
     filled: HashSet<Page>,
-    /// The size of the gaps in all sparse pages.
+    /// Total free space in the sparse pages.
     pub(crate) gap_bytes: u64,
 }
 
@@ -63,7 +63,7 @@ impl Relocation {
 }
 
 impl Keys {
-    /// Visits all versions twice, so it needs its own thread.
+    /// Builds a relocation plan. This scans all versions twice, so run it on a separate thread.
     pub(in crate::store) fn plan_relocation(&self) -> Relocation {
         let mut used = HashMap::<Page, (usize, usize)>::default();
         for (page, block) in self.versions().filter_map(|(version, _)| Page::of(version)) {
@@ -82,7 +82,7 @@ impl Keys {
             let sparse = self.versions().filter(|(version, _)| rank(version).is_some());
             versions.extend(sparse.map(|(version, position)| (version.clone(), position)));
         }
-        // The first sort needs no access to the versions, and brings those of a page together.
+        // Sorting by address groups the versions by page without dereferencing them.
         versions.sort_unstable_by_key(|(version, _)| version.address());
         let page = |(version, _): &(Version, u64)| Page::of(version).map(|(page, _)| page);
         let mut runs: Vec<_> = versions.chunk_by(|left, right| page(left) == page(right)).collect();
@@ -91,7 +91,7 @@ impl Keys {
         Relocation { versions: runs.concat(), gap_bytes, ..Relocation::default() }
     }
 
-    /// Each readable version once, with the position of the change that has replaced it.
+    /// Yields each readable version once, with the position of the change that replaced it.
     fn versions(&self) -> impl Iterator<Item = (&Version, u64)> {
         let past = self.changes.positioned().flat_map(|(position, change)| {
             let tombstone = change.new.is_tombstone().then_some((&change.new, NOWHERE));
@@ -100,7 +100,7 @@ impl Keys {
         self.current().map(|version| (version, NOWHERE)).chain(past)
     }
 
-    /// Moves the next versions of a plan, and returns their size.
+    /// Moves the plan's next batch of versions and returns the number of bytes moved.
     pub(in crate::store) fn relocate(&mut self, plan: &mut Relocation) -> u64 {
         let mut bytes = 0;
         for _ in 0..VERSIONS_PER_STEP {
@@ -116,7 +116,8 @@ impl Keys {
         bytes as u64
     }
 
-    /// Replaces all references to a version by a copy. Returns `None` if a later write has changed them.
+    /// Copies a version and redirects all references to the copy. Returns `None` if a write has made the plan entry
+    /// stale.
     fn move_version(&mut self, old: &Version, replaced_at: u64) -> Option<Version> {
         let tree = if old.is_tombstone() { &mut self.gone } else { &mut self.live };
         let new = if tree.get(old.key()).is_some_and(|found| found.is(old)) {

@@ -23,14 +23,14 @@ use slots::{Slots, WIDTH};
 /// A node is *small* if it has at most this number of items.
 const SMALL: usize = WIDTH * 3 / 4;
 
-/// A full node fills its small neighbour to this number of items. The number is less than [`WIDTH`], so that
-/// the next insertion does not split the neighbour.
+/// Target size of a small node when it takes items from a full neighbour. Less than [`WIDTH`], so that the next insertion
+/// does not split it.
 const FILLED: usize = WIDTH - 2;
 
 /// The lower and the upper bound of a range of keys.
 pub(super) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-/// One item for each key. The items are versions, except in the index of the leases.
+/// Holds one item per key. The items are versions, except in the lease index.
 ///
 /// Invariant (shape): all leaves have the same depth. No node is full. Only the root can be empty,
 /// and then it is a leaf.
@@ -46,8 +46,8 @@ enum Node<T = Version> {
     Branch(Arc<Slots<Child<T>>>),
 }
 
-/// Invariant (bound): `bound` is not greater than any key or bound in `node`. `bound` is greater
-/// than all keys to the left of `node` in the tree.
+/// Invariant (bound): `bound` is a lower bound on all keys and bounds in `node`, and is greater than all keys to the left
+/// of `node` in the tree.
 #[derive(Clone, Debug)]
 struct Child<T> {
     bound: Arc<[u8]>,
@@ -226,7 +226,7 @@ impl<T: Keyed> Node<T> {
         }
     }
 
-    /// See [`Tree::set`]. The caller makes room in this node if it is full afterwards.
+    /// See [`Tree::set`]. If this node becomes full, the caller must split or rebalance it.
     fn set(&mut self, key: &[u8], create: impl FnOnce(Option<&T>) -> T) -> (Option<T>, T) {
         match self {
             Self::Leaf(versions) => {
@@ -287,7 +287,7 @@ impl<T: Keyed> Node<T> {
         }
     }
 
-    /// Moves the items from the position `at` on to a new node.
+    /// Moves the items in `at..` to a new node.
     fn split_off(&mut self, at: usize) -> Child<T> {
         Child::new(match self {
             Self::Leaf(versions) => Self::Leaf(Arc::new(Arc::make_mut(versions).split_off(at))),

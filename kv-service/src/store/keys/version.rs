@@ -63,7 +63,7 @@ impl Version {
         KeyMeta { create_revision, mod_revision, version, lease }
     }
 
-    /// The revision that has created this version.
+    /// The revision that created this version.
     pub(in crate::store) fn revision(&self) -> u64 {
         self.header().mod_revision
     }
@@ -81,7 +81,7 @@ impl Version {
         self.0.slice.len() as u64
     }
 
-    /// Whether both share one allocation.
+    /// Whether `self` and `other` point to the same allocation.
     pub(super) fn is(&self, other: &Self) -> bool {
         self.address() == other.address()
     }
@@ -90,7 +90,7 @@ impl Version {
         self.0.heap_ptr().addr()
     }
 
-    /// The address and the length of the allocation, which also has a count of references and the length of the slice.
+    /// The allocation's address and size, including the reference count and slice length fields.
     pub(super) fn allocation(&self) -> (usize, usize) {
         (self.address(), 2 * size_of::<usize>() + size_of::<Header>() + self.0.slice.len())
     }
@@ -115,8 +115,8 @@ impl Version {
         KeyValue { meta: self.meta(), key: self.key(), value: self.value() }
     }
 
-    /// The part of the state hash for this version: the XXH3-128 hash of the fixed part of the
-    /// encoded [`KeyValue`]. The seed of this hash is the XXH3-64 hash of the key and the value.
+    /// This version's contribution to the state hash: XXH3-128 of the encoded [`KeyValue`]'s fixed-size header, seeded
+    /// with XXH3-64 of the key and value.
     pub(super) fn hash(&self) -> u128 {
         let head = self.meta().layout_head(self.key().len(), self.value().len());
         xxh3_128_with_seed(&head, xxh3_64(&self.0.slice))

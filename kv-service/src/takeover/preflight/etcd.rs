@@ -22,10 +22,10 @@ use crate::config::url::Url;
 pub(super) const ADVICE: &str = "The preflight needs the same credentials as etcdctl snapshot save: set ETCDCTL_CACERT, \
     ETCDCTL_CERT and ETCDCTL_KEY, and with authentication ETCDCTL_USER and ETCDCTL_PASSWORD";
 
-/// The time for a connection, a response, or the next part of a snapshot.
+/// Timeout for connecting, for each response, and for each snapshot chunk.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Flushing a large backlog of dirty pages would stall etcd's own fsyncs.
+/// Bytes to write between fsyncs. Flushing a large backlog of dirty pages would stall etcd's own fsyncs.
 const FSYNC_BYTES: usize = 8 << 20;
 
 pub(super) struct Credentials {
@@ -34,7 +34,7 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    /// The member's own CA and certificate stand in for unset environment variables.
+    /// Reads the `ETCDCTL_*` environment variables, falling back to the member's own CA and certificate.
     pub(super) fn new(port: &Port) -> Self {
         let variable = |name: &str| env::var(format!("ETCDCTL_{name}")).ok().filter(|text| !text.is_empty());
         let mut tls = TlsOptions::default();
@@ -81,7 +81,7 @@ async fn timed<T>(request: impl Future<Output = Result<T, GrpcError>>) -> Result
 }
 
 impl Etcd {
-    /// Uses the first URL that works, and that leads to `member_id` if one is given.
+    /// Connects to the first working URL. If `member_id` is given, skips URLs served by other members.
     pub(super) async fn connect(
         urls: &[Url],
         credentials: &Credentials,
@@ -92,7 +92,7 @@ impl Etcd {
             let url = Url::new(url.address().reachable(), url.is_encrypted());
             match Self::connect_to(url.clone(), credentials).await {
                 Ok(etcd) if member_id.is_none_or(|id| id == etcd.member_id()) => return Ok(etcd),
-                Ok(_) => failures.push(format!("{url}: another member responds there")),
+                Ok(_) => failures.push(format!("{url}: a different member is listening at that address")),
                 Err(error) => failures.push(format!("{url}: {error}")),
             }
         }

@@ -23,14 +23,14 @@ use crate::takeover::{checks, comparison, peers};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_HEADER_BYTES: u64 = 16 << 10;
 
-/// etcd builds each page in memory.
+/// Page size limits for range requests, since etcd builds each response in memory.
 const PAGE_BYTES: usize = 1 << 20;
 const PAGE_KEYS: usize = 5000;
 
 /// etcd's marker for the lowest key, and for a range without an end.
 const OPEN: &[u8] = b"\0";
 
-/// Compares the members that the takeover reads from the files with those that etcd lists.
+/// Compares the member list in etcd's files with the list that the running etcd reports.
 pub(super) fn check_list(position: &Position, listed: &[Listed]) -> Result<(), String> {
     let describe = |id: u64, urls: &[String]| format!("{id:x}={}", urls.join(","));
     let recorded: BTreeSet<_> =
@@ -58,10 +58,10 @@ async fn probe(connector: &dyn Connector, member: &Member, position: &Position) 
     let found = timeout(PROBE_TIMEOUT, cluster_id(connector, &address)).await;
     let problem = match found.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
         Ok(id) if id == position.cluster_id => return Ok(()),
-        Ok(id) => format!("cluster {id:x} responds there"),
+        Ok(id) => format!("that address belongs to cluster {id:x}"),
         Err(error) => error.to_string(),
     };
-    // The member may already run kvd, and wait for this one.
+    // The member may already be running kvd and waiting for this member, so try the takeover protocol.
     let own = Report { position: position.clone(), applied_term: None, prepared: None, is_fenced: false };
     if let Answer::Report(_) = peers::ask(connector, member, &own).await {
         return Ok(());
@@ -74,7 +74,7 @@ async fn probe(connector: &dyn Connector, member: &Member, position: &Position) 
     ))
 }
 
-/// etcd's peer port states the cluster ID in a response header.
+/// Reads the cluster ID from a response header on etcd's peer port.
 async fn cluster_id(connector: &dyn Connector, address: &str) -> io::Result<u64> {
     let mut stream = connector.connect(address).await?;
     stream.write_all(b"GET /members HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await?;
@@ -85,7 +85,7 @@ async fn cluster_id(connector: &dyn Connector, address: &str) -> io::Result<u64>
             return u64::from_str_radix(id.trim(), 16).map_err(io::Error::other);
         }
     }
-    Err(io::Error::other("no etcd responds there"))
+    Err(io::Error::other("the server at that address is not etcd"))
 }
 
 /// Compares the converted keys with those that a member serves at the same revision, and describes the result.
@@ -96,7 +96,7 @@ pub(super) async fn compare(
 ) -> Result<String, Objection> {
     let name = &member.name;
     let urls: Vec<_> = member.client_ur_ls.iter().filter_map(|url| url.parse().ok()).collect();
-    // Members need not reach each other's client ports.
+    // A failed connection is not an error, because members need not be able to reach each other's client ports.
     let etcd = match Etcd::connect(&urls, credentials, Some(member.id)).await {
         Ok(etcd) => etcd,
         Err(error) => {
@@ -107,7 +107,7 @@ pub(super) async fn compare(
     let difference = match first_difference(&etcd, store).await {
         Ok(None) => return Ok(format!("{name} has the same keys")),
         Ok(Some(key)) => format!("{name} differs from this member at revision {revision}, in key {key:?}"),
-        // A linearizable read has waited for every entry that this member's copy contains.
+        // This is divergence, not lag: the linearizable read waited for every entry in this member's copy.
         Err(error) if error.contains("future revision") => {
             format!("{name} lacks this member's revision {revision}")
         }
@@ -116,7 +116,8 @@ pub(super) async fn compare(
     Err(Objection::NotReady(format!("etcd's members have diverged: {difference}. {}", comparison::REMEDY)))
 }
 
-/// Each page has an explicit end, because etcd walks its index to the end of a range regardless of the limit.
+/// Returns the first key that differs. Each page request has an explicit range end, because etcd scans its index to the
+/// end of the range regardless of the limit.
 async fn first_difference(etcd: &Etcd, store: &Store) -> Result<Option<String>, String> {
     let mut keys = store.keys().peekable();
     let mut start = OPEN;

@@ -1,7 +1,7 @@
 //! `kvd config etcd --preflight`: a dry run of the takeover beside a running etcd.
 //!
-//! etcd's snapshot stream gives a consistent copy of the database. Together with the WAL up to the entry that etcd had
-//! applied, that is what a clean shutdown would leave, so the takeover's own checks and conversion run on it.
+//! etcd's snapshot stream provides a consistent copy of the database. That copy, plus the WAL up to etcd's applied index,
+//! is equivalent to the files left by a clean shutdown, so the real takeover checks and conversion can run on it.
 
 mod etcd;
 mod members;
@@ -23,7 +23,8 @@ use crate::memory;
 use crate::store::Store;
 use etcd::{Credentials, Etcd};
 
-/// A check starts again if etcd compacts its history, rotates its files or changes its members meanwhile.
+/// Maximum number of attempts. The check restarts if a compaction, file rotation or membership change in etcd interrupts
+/// it.
 const ATTEMPTS: u32 = 3;
 
 /// Why the verdict is not "ready".
@@ -47,7 +48,8 @@ impl fmt::Display for Objection {
 }
 
 impl Objection {
-    /// Classifies an error from reading a database. Only its contents prove that the takeover would fail too.
+    /// Classifies a database read error. Invalid contents would also fail the takeover, whereas an I/O error is
+    /// inconclusive.
     pub(super) fn of_read(error: BackupError) -> Self {
         match &error {
             BackupError::Read { source, .. } if source.kind() != std::io::ErrorKind::Other => {
@@ -68,7 +70,7 @@ pub(crate) struct Preflight<'a> {
 }
 
 impl Preflight<'_> {
-    /// Blocks the runtime during the conversion.
+    /// Runs the preflight. The conversion step blocks the async runtime.
     pub(crate) async fn run(&self) -> Result<(), Objection> {
         if !EtcdDirectory::is_in_use(&self.settings.dir)
             .map_err(|error| Objection::NotChecked(reason(error)))?
@@ -168,7 +170,7 @@ impl Preflight<'_> {
             source.directory.log.unapplied.last().map_or(source.position.applied, |entry| entry.index);
         source.check_members(through, &source.position.members).map_err(Objection::NotReady)?;
         let store = source.replay(through).map_err(Objection::NotReady)?;
-        // The copy may be on the data directory's disk.
+        // Delete the temporary copy before checking free space, because it may be on the data directory's disk.
         drop(source);
         checks::disk_space(footprint, settings).map_err(Objection::NotReady)?;
         let stats = store.stats();

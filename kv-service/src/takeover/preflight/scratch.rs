@@ -12,10 +12,10 @@ use crate::memory::system::{self, Cgroup};
 
 const MIB: u64 = 1 << 20;
 
-/// etcd preallocates WAL segments of 64 MB, one of them in advance.
+/// Space reserved for etcd's WAL: the current 64 MB segment and one preallocated spare.
 const ETCD_WAL_BYTES: u64 = 128 * MIB;
 
-/// Creates a private file without a name, which even a killed preflight does not leave behind.
+/// Creates a private, unnamed temporary file, so nothing is left behind even if the preflight is killed.
 pub(super) fn create(settings: &TakeoverConfig, bytes: u64) -> Result<File, String> {
     let mut failures = Vec::new();
     for dir in [env::temp_dir(), "/var/tmp".into(), settings.dir.clone()] {
@@ -32,26 +32,27 @@ fn check_disk(dir: &Path, settings: &TakeoverConfig, bytes: u64) -> Result<(), S
     let free = StdFs.available(dir).map_err(|error| error.kind().to_string())?;
     let device = |path: &Path| path.metadata().map(|metadata| metadata.dev()).ok();
     let is_shared = [&settings.dir, &settings.wal_dir].iter().any(|own| device(own) == device(dir));
-    // etcd must still be able to defragment, or to receive a snapshot.
+    // On a shared disk, leave enough space for etcd to defragment or receive a snapshot.
     let needed = if is_shared { 2 * bytes + ETCD_WAL_BYTES } else { bytes + bytes / 8 };
     if free < needed {
         return Err(format!("needs {} MiB, has {} MiB free", needed.div_ceil(MIB), free / MIB));
     }
     if system::is_on_tmpfs(dir) {
-        // The converted store needs memory beside the copy.
+        // On tmpfs, both the copy and the converted store must fit in memory.
         check_memory(3 * bytes, bytes)?;
     }
     Ok(())
 }
 
-/// Leaves etcd the page cache for its memory-mapped database, and a quarter of the rest.
+/// Checks that `needed` bytes are available after reserving memory for etcd: page cache for its memory-mapped database,
+/// plus a quarter of the remainder.
 pub(super) fn check_memory(needed: u64, database_bytes: u64) -> Result<(), String> {
     let in_cgroup = Cgroup::find().map(|cgroup| cgroup.available());
     let Some(available) = system::available().into_iter().chain(in_cgroup).min() else { return Ok(()) };
     let spare = available.saturating_sub(database_bytes) / 4 * 3;
     if needed > spare {
         return Err(format!(
-            "the dry run needs {} MiB of memory, but only {} MiB are spare beside etcd: add memory, run it outside etcd's \
+            "the dry run needs {} MiB of memory, but only {} MiB can be spared while etcd is running: add memory, run it outside etcd's \
              container, or compact and defragment etcd",
             needed.div_ceil(MIB),
             spare / MIB

@@ -1,7 +1,7 @@
 //! Recognises the user and role changes in etcd's WAL that have no effect, so that a takeover can skip them.
 //!
-//! etcd 3.4 advances its database's log position neither for `auth enable` nor for a refused change. On an idle cluster,
-//! such entries therefore stay unapplied even after a clean shutdown.
+//! etcd 3.4 does not advance its database's applied index for `auth enable` or for a rejected change. On an idle cluster,
+//! these entries therefore look unapplied even after a clean shutdown.
 
 use kv_client::command::ROOT;
 use prost::Message;
@@ -64,7 +64,7 @@ struct Revocation {
     key: Vec<u8>,
 }
 
-/// Whether `entry` is a change of users or roles that etcd certainly refuses or ignores in this state.
+/// Whether `entry` is a user or role change that etcd is certain to reject or ignore, given `access`.
 pub(super) fn has_no_effect(entry: &[u8], caller: &str, access: &Access) -> bool {
     let Ok(Request { change: Some(change) }) = Request::decode(entry) else { return false };
     let has_user = |user: &str| access.roles_of(user).is_some();

@@ -15,7 +15,7 @@ use crate::tasks::clock::ClusterClock;
 /// How long to wait for memory before splitting an expiry.
 const SPLIT_AFTER: Duration = Duration::from_secs(2);
 
-/// The pause before each part, in which the leader compacts the earlier ones.
+/// The pause before each batch of deletions, which lets the leader compact the earlier batches.
 const PAUSE: Duration = Duration::from_millis(2);
 
 const KEYS_PER_PART: usize = 500;
@@ -47,7 +47,8 @@ pub(super) async fn shrink(
     }
 }
 
-/// Returns a transaction that deletes some keys of the largest lease, unless a write moves one of them first.
+/// Builds a transaction that deletes a batch of the largest lease's keys, provided that they all still belong to that
+/// lease.
 fn next_part(store: &Store, expiry: &Command<'_>) -> Option<Vec<u8>> {
     let Command::ExpireLeases { leases, .. } = expiry else { return None };
     if store.can_delete(expiry) {

@@ -11,23 +11,22 @@
 //! * When half of the TTL has passed without a renewal, the leader records the lease's deadline in
 //!   the store. Without this record, each new leader would extend a lease whose client no longer exists. If
 //!   the client does renew the lease later, the leader removes the deadline from the store before it answers.
-//! * A new leader records the deadlines of the leases that it finds at once, because its term may end before half of
-//!   their time has passed. The lease that ends first is recorded first, so long leases do not delay short ones.
-//! * While the leader proposes a deadline or the end of a lease, renewals of this lease wait. A renewal that
-//!   waits already postpones the end in the leader's memory, so a slow log entry does not cost the lease.
+//! * A new leader immediately records deadlines for the leases that it inherits, because its term may end before half
+//!   their TTL has passed. The earliest deadlines are recorded first, so long leases do not delay short ones.
+//! * Renewals of a lease wait while a proposal to record its deadline or expire it is in flight. A waiting renewal still
+//!   extends the lease in the leader's memory, so a slow commit does not cause the lease to expire.
 //! * A log entry that records a deadline or ends a lease names the term in which the leader made
 //!   that decision. The store ignores the entry if it was appended in a different term.
 //! * Deadlines are cluster times, which do not advance without a leader or while all nodes are
 //!   suspended.
 //!
-//! Invariant (bounded end): a lease ends at most twice its TTL plus one second after its last renewal, and
-//! half a second later for each leader change. Only time with a working leader counts. The first change
-//! loses at most half of the TTL. Each later one loses the time since the leader last wrote the cluster
-//! time, which is at most an eighth of its term plus two ticks. The time to index, record and end very many
-//! leases comes on top.
+//! Invariant (bounded end): a lease expires within twice its TTL plus one second of its last renewal, plus half a second
+//! per leader change. Time without a working leader is excluded. The first leader change delays expiry by at most half
+//! the TTL. Each later change adds the time since the old leader last wrote the cluster time, at most an eighth of its
+//! term plus two ticks. With very many leases, the time to index, record and expire them is additional.
 //!
-//! Invariant (bounded step): each call visits a fixed number of leases at most. So the times can lag behind the
-//! store, and the leader compares a lease with the store before it proposes a command for it.
+//! Invariant (bounded step): each call visits a bounded number of leases. The in-memory state can therefore lag behind
+//! the store, so the leader rechecks a lease against the store before proposing a command for it.
 
 #[cfg(test)]
 mod tests;
@@ -44,19 +43,19 @@ use crate::store::{Lease, Store};
 /// The maximum number of leases that one log entry expires.
 const ENDED_AT_ONCE: usize = 256;
 
-/// The maximum number of deadlines that one log entry records. The node's loop can apply such an entry itself.
+/// The maximum number of deadlines per log entry, small enough for the node's event loop to apply the entry inline.
 pub(super) const RECORDED_AT_ONCE: usize = 512;
 
-/// The maximum number of leases that one call takes from the store, from its changes, and from those that are due.
+/// Batch size for each kind of work in a call: scanning the store, following lease changes and handling due leases.
 const STEP: usize = 1024;
 
-/// While the times lag, the leader records deadlines only if one is at most this far away, in microseconds. So it
-/// finds all short leases first.
+/// While catching up with the store, the leader defers recording deadlines unless one is due within this many
+/// microseconds. This lets it find all short leases first.
 const URGENT: u64 = 1_000_000;
 
-/// While the store contains a lease deadline, the leader writes the cluster time to the log. A new leader resumes the
-/// clock from the last written time, so a stale time would delay the expiry. The interval is an eighth of the age of
-/// the term, within these bounds.
+/// Bounds on how often the leader writes the cluster time to the log while any deadline is recorded. Within the bounds,
+/// the interval is an eighth of the term's age. A new leader resumes the clock from the last written time, so a stale
+/// time would delay expiry.
 const WRITE_TIME_EVERY: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(5);
 
 /// The expiry time of each lease, while this node leads. All times are cluster times in microseconds.
@@ -66,25 +65,25 @@ const WRITE_TIME_EVERY: RangeInclusive<Duration> = Duration::from_millis(100)..=
 pub(crate) struct Times {
     /// The term in which this node leads.
     term: Term,
-    /// The cluster time at which this leader has begun to track the leases.
+    /// The cluster time at which this leader started tracking leases.
     began: u64,
     /// The number of leases with a recorded deadline.
     recorded: usize,
-    /// The last applied entry at the time `began`. The leases through this entry are *inherited*.
+    /// The applied index at time `began`. Leases granted at or before this index are *inherited*.
     inherited_through: u64,
-    /// The number of the store's next change of a lease.
+    /// The next position to read in the store's lease change journal.
     next_change: u64,
-    /// The id at which the scan of all leases continues, while there is one.
+    /// The lease id at which to resume the full scan, if one is in progress.
     scan_from: Option<u64>,
-    /// Whether a new scan is needed, because the term is new or the store has forgotten changes.
+    /// Whether a full scan is needed, because the term is new or the journal has dropped unread changes.
     needs_scan: bool,
-    /// Whether the last call of [`next_command`](Self::next_command) has left work for the next one.
+    /// Whether the last call to [`next_command`](Self::next_command) left work unfinished.
     lags: bool,
-    /// A tree, because a hash table moves all its items when it grows.
+    /// A B-tree avoids the pause that rehashing a large hash table would cause.
     leases: BTreeMap<u64, Timed>,
     /// Sorted pairs of [`Timed::due`] and lease id. The first lease is the next one that needs a command.
     order: BTreeSet<(u64, u64)>,
-    /// Sorted pairs of the end and the id of the leases whose deadlines must be recorded.
+    /// (expiry time, id) of each lease whose deadline still has to be recorded.
     late: BTreeSet<(u64, u64)>,
     /// The leases with a proposal in flight that records their deadline or expires them.
     proposed: HashSet<u64>,
@@ -93,7 +92,7 @@ pub(crate) struct Times {
 /// A lease, and the cluster time at which it ends.
 #[derive(Clone, Copy, Debug)]
 struct Timed {
-    /// The lease as the store contains it.
+    /// The lease as last read from the store.
     lease: Lease,
     end: u64,
 }
@@ -122,7 +121,7 @@ impl Times {
     pub(crate) fn renew(&mut self, term: Term, now: u64, lease: u64, store: &Store) -> Renewal {
         let Some(lease) = store.lease(lease) else { return Renewal::Unknown };
         let Lease { id, ttl_ms, granted, deadline } = lease;
-        // Before the first call of `next_command` in this term, that call gives the lease its full TTL.
+        // If `next_command` has not run in this term yet, its first call will reset the TTL instead.
         if self.term == term {
             self.set(lease, now + micros(ttl_ms));
         }
@@ -135,19 +134,19 @@ impl Times {
         Renewal::Done { ttl_ms }
     }
 
-    /// Gives a known lease its full TTL again, without any promise to its client.
+    /// Resets a tracked lease to its full TTL in memory, without acknowledging a renewal to the client.
     pub(super) fn postpone(&mut self, term: Term, now: u64, lease: u64) {
         if let Some(&Timed { lease, .. }) = self.leases.get(&lease).filter(|_| self.term == term) {
             self.set(lease, now + micros(lease.ttl_ms));
         }
     }
 
-    /// Whether [`next_command`](Self::next_command) has more work at once, even if it has returned no command.
+    /// Whether [`next_command`](Self::next_command) should be called again immediately, even if it returned no command.
     pub(super) const fn lags(&self) -> bool {
         self.lags
     }
 
-    /// Removes and returns the times, unless they belong to the term in which the node now leads.
+    /// Takes the state left over from an earlier term as leader, if any, so that the caller can drop it.
     pub(super) fn take_outdated(&mut self, leads_in: Option<Term>) -> Option<Self> {
         (leads_in != Some(self.term)).then(|| std::mem::take(self)).filter(|old| !old.leases.is_empty())
     }
@@ -200,7 +199,7 @@ impl Times {
         (writes_time || !deadlines.is_empty()).then_some(Command::SetDeadlines { term, deadlines })
     }
 
-    /// Handles the next changes of leases in the store. Returns whether changes remain.
+    /// Processes the next batch from the store's lease change journal. Returns whether more changes remain.
     fn follow(&mut self, now: u64, store: &Store) -> bool {
         for _ in 0..STEP {
             let Some(id) = store.changed_lease(self.next_change) else {
@@ -214,7 +213,8 @@ impl Times {
         true
     }
 
-    /// Compares the next leases with the store, if a scan is needed. Returns whether leases remain.
+    /// Advances the full scan, if one is needed, by reconciling a batch of leases with the store. Returns whether more
+    /// remain.
     fn scan(&mut self, now: u64, store: &Store) -> bool {
         let Some(from) = self.scan_from.or_else(|| std::mem::take(&mut self.needs_scan).then_some(0)) else {
             return false;
@@ -222,7 +222,7 @@ impl Times {
         let stored = store.leases_from(from).take(STEP + 1).map(|lease| (lease.id, Some(lease)));
         let known = self.leases.range(from..).take(STEP + 1).map(|(id, _)| (*id, None));
         let mut all: Vec<_> = stored.chain(known).collect();
-        // The sort is stable, so the stored lease remains if both lists have an id.
+        // The sort is stable, so deduplication keeps the store's entry when an id is in both lists.
         all.sort_by_key(|(id, _)| *id);
         all.dedup_by_key(|(id, _)| *id);
         self.scan_from = all.get(STEP).map(|(id, _)| *id);
@@ -230,7 +230,7 @@ impl Times {
         self.scan_from.is_some() || self.needs_scan
     }
 
-    /// Returns the next leases that must end. Moves the due leases without a recorded deadline to `late`.
+    /// Returns the next batch of expired leases. Due leases without a recorded deadline are moved to `late` instead.
     fn find_ended(&mut self, now: u64, store: &Store) -> Vec<Timed> {
         let due: Vec<_> = self.order.range(..=(now, u64::MAX)).take(STEP).copied().collect();
         self.lags |= due.len() == STEP;
@@ -250,7 +250,7 @@ impl Times {
         ended
     }
 
-    /// Returns a known lease if it is the same in the store. Otherwise updates it.
+    /// Returns the tracked lease if it still matches the store. Otherwise refreshes it and returns `None`.
     fn unchanged(&mut self, id: u64, now: u64, store: &Store) -> Option<Timed> {
         let (timed, stored) = (self.leases[&id], store.lease(id));
         if stored == Some(timed.lease) {
@@ -260,8 +260,7 @@ impl Times {
         None
     }
 
-    /// Takes over the state of a lease from the store. A new lease gets its full TTL, unless the store
-    /// has a recorded deadline for it.
+    /// Refreshes a tracked lease from the store. A new lease starts with its full TTL, unless it has a recorded deadline.
     fn update(&mut self, id: u64, stored: Option<Lease>, now: u64) {
         let Some(lease) = stored else { return self.remove(id) };
         match self.leases.get(&id) {
@@ -276,12 +275,12 @@ impl Times {
         }
     }
 
-    /// Sets the end of a lease, unless it already has a later one.
+    /// Sets a lease's expiry time, unless it already expires later.
     fn set(&mut self, lease: Lease, end: u64) {
         let timed =
             self.leases.entry(lease.id).or_insert(Timed { lease: Lease { deadline: 0, ..lease }, end });
         let old = *timed;
-        // A restore can record a deadline beyond the TTL. It counts only until a renewal removes it.
+        // A restore can record a deadline beyond the TTL. That deadline applies only until a renewal clears it.
         let is_removed = lease.deadline == 0 && old.end == old.lease.deadline;
         let keeps_later = old.lease.granted == lease.granted && !is_removed;
         *timed = Timed { lease, end: if keeps_later { end.max(old.end) } else { end } };

@@ -1,7 +1,7 @@
-//! Finds the leases that committed entries will change when this node applies them.
+//! Tracks which leases are affected by entries that are committed but not yet applied on this node.
 //!
-//! Invariant (no renewal after the end): another node may have applied such an entry, and shown its result to a
-//! client. So the leader answers no renewal of these leases until it has applied the entry too.
+//! Invariant (no renewal after the end): the leader holds back renewals of these leases until it has applied the entries,
+//! because another node may already have applied them and shown the result to a client.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use raft_core::types::LogIndex;
 
 use crate::store::{Store, other_command};
 
-/// With this number of changed leases, all renewals wait. The limit bounds the time of an update.
+/// Once this many leases have pending changes, tracking stops and all renewals wait. This bounds the cost of an update.
 const MAX_LEASES: usize = 4096;
 
 #[derive(Debug, Default)]
@@ -23,12 +23,12 @@ pub(super) struct Unapplied {
     changes: BTreeMap<u64, LogIndex>,
     /// The last entry that grants a lease.
     last_grant: LogIndex,
-    /// The last entry for which all renewals wait.
+    /// All renewals wait until this entry is applied.
     barrier: LogIndex,
 }
 
 impl Unapplied {
-    /// Examines the committed entries that follow the state of `store`.
+    /// Examines the committed entries that `store` has not applied yet.
     pub(super) fn update(&mut self, store: &Store, blocks: &[Block]) {
         let (applied, examined) = (store.stats().applied_index, self.examined);
         if std::mem::replace(&mut self.applied, applied) != applied {
@@ -67,7 +67,7 @@ impl Unapplied {
         }
     }
 
-    /// Whether an entry can change the result of renewing this lease.
+    /// Whether an unapplied entry could change the result of renewing this lease.
     pub(super) fn concerns(&self, lease: u64, store: &Store) -> bool {
         self.barrier > self.applied
             || self.changes.contains_key(&lease)

@@ -8,7 +8,7 @@
 //! trees of similar sizes are merged. So there are O(log n) trees. Removed ranges stay until the next merge,
 //! and the caller ignores them.
 
-/// The end of a range. The derived order puts a range without an end last.
+/// A range's upper bound. The derived ordering sorts unbounded ranges last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Vec<u8>),
@@ -66,8 +66,8 @@ impl Ranges {
         self.trees.push(tree);
     }
 
-    /// Calls `found` once for each range that contains any of the sorted `keys`, with its id and the positions of these
-    /// keys. Some of the ranges may already be removed.
+    /// Calls `found` once for each range that contains any of the sorted `keys`, passing the range's id and the indexes
+    /// of the keys it contains. May report ranges that were already removed.
     pub(super) fn find(&self, keys: &[&[u8]], mut found: impl FnMut(u64, std::ops::Range<usize>)) {
         for (at, key) in keys.iter().enumerate() {
             let mut found =

@@ -9,8 +9,8 @@ use super::super::version::Version;
 use super::{Change, History, partition_point};
 
 impl History {
-    /// Returns the readable changes of a key through a revision, newest first, in O(log n) each. `newest` is the newest
-    /// version of the key, or its tombstone.
+    /// Returns a key's readable changes at or before revision `through`, newest first, in O(log n) each. `newest` is the
+    /// key's newest version or its tombstone.
     pub(in crate::store::keys) fn of_key<'a>(
         &'a self,
         newest: &'a Version,
@@ -25,8 +25,7 @@ impl History {
         successors(at(first), move |change| at(change.previous))
     }
 
-    /// Returns the changes of one revision in a range, in the order of their keys. Takes O(log n), as does a step from
-    /// either end.
+    /// Returns one revision's changes within `range`, in key order. The call and each iterator step take O(log n).
     pub(in crate::store::keys) fn within<'a>(
         &'a self,
         revision: u64,
@@ -44,7 +43,7 @@ impl History {
 }
 
 impl Change {
-    /// Whether the change is the last one of its key in its revision.
+    /// Whether this is the revision's last change to the key.
     pub(in crate::store) const fn is_final(&self) -> bool {
         !self.is_superseded
     }

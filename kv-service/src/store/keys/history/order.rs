@@ -5,7 +5,7 @@
 
 use super::Change;
 
-/// Sorts `changes`, which are in the order in which they were made.
+/// Sorts `changes` by key. The input is in execution order.
 pub(super) fn arrange(changes: &mut [Change], keeps_order: bool) {
     if changes.is_sorted_by(|left, right| left.new.key() < right.new.key()) {
         return;
@@ -21,7 +21,7 @@ pub(super) fn arrange(changes: &mut [Change], keeps_order: bool) {
             changes[number as usize].to_nth = position - number;
         }
     }
-    // All changes of a key refer to its state before the revision. So the last one shows their combined effect.
+    // Point repeated changes to a key at its state before the revision, so that the last change shows the net effect.
     let revision = changes[0].new.revision();
     for at in 1..changes.len() {
         if let [earlier, later] = &mut changes[at - 1..=at]

@@ -9,7 +9,7 @@ use triomphe::Arc;
 use super::{Bounds, Child, FILLED, Keyed, Node, Slots, Tree, WIDTH, prefetch};
 
 impl<T: Keyed> Tree<T> {
-    /// Inserts items in ascending order, whose keys are not in the tree.
+    /// Inserts `items`, which must be sorted by key and not already in the tree.
     pub(in crate::store::keys) fn insert_sorted(&mut self, items: Vec<T>) {
         let count = items.len();
         self.len += count;
@@ -29,7 +29,7 @@ impl<T: Keyed> Tree<T> {
         }
     }
 
-    /// Removes keys in ascending order, and returns their items. Ignores missing keys.
+    /// Removes `keys`, which must be sorted, and returns their items. Ignores missing keys.
     pub(in crate::store::keys) fn remove_sorted(&mut self, keys: &[&[u8]]) -> Vec<T> {
         let mut removed = Vec::with_capacity(keys.len());
         self.root.remove_sorted(keys, &mut removed);
@@ -47,7 +47,7 @@ impl<T: Keyed> Tree<T> {
 }
 
 impl<T: Keyed> Node<T> {
-    /// Inserts the next `count` items. Returns the new nodes that follow this one.
+    /// Inserts the next `count` items. Returns any new right siblings created by splitting this node.
     fn insert_sorted(&mut self, items: &mut IntoIter<T>, mut count: usize) -> Vec<Child<T>> {
         let before = |items: &IntoIter<T>, count: usize, key: &[u8]| {
             items.as_slice()[..count].partition_point(|item| item.key() < key)

@@ -19,7 +19,7 @@ pub(in crate::store::keys) trait Keyed: Clone {
     fn key(&self) -> &[u8];
 }
 
-/// Items in ascending order of their keys. A change of an item must not change its key.
+/// Items sorted by key. Mutating an item must not change its key.
 ///
 /// Invariant (heads): all keys start with `prefix`, and `heads[i]` is the head of `items[i]`. The
 /// remaining heads are `u32::MAX`.
@@ -51,7 +51,7 @@ impl<T: Keyed> Slots<T> {
         if self.heads.get(first) == Some(&wanted) { self.search_equal_heads(key, first) } else { Err(first) }
     }
 
-    /// Searches the items that have the same head as the position `first`, by their whole keys.
+    /// Compares full keys among the items that share the head at position `first`.
     fn search_equal_heads(&self, key: &[u8], first: usize) -> Result<usize, usize> {
         let wanted = self.heads[first];
         let equal = self.heads[first..self.len()].iter().take_while(|head| **head == wanted).count();
@@ -100,7 +100,7 @@ impl<T: Keyed> Slots<T> {
         self.items.take()
     }
 
-    /// Moves the items from the position `at` on to a new node.
+    /// Moves the items in `at..` to a new node.
     pub(super) fn split_off(&mut self, at: usize) -> Self {
         let right = Self::new(self.items.drain(at..));
         self.compute_heads();
@@ -125,7 +125,7 @@ impl<T: Keyed> Slots<T> {
     }
 }
 
-/// Like [`slice::strip_prefix`], but compares a short prefix without a call of `memcmp`.
+/// Like [`slice::strip_prefix`], but avoids calling `memcmp` for short prefixes.
 #[inline(always)]
 fn strip_prefix<'a>(key: &'a [u8], prefix: &[u8]) -> Option<&'a [u8]> {
     fn have_same_ends<const N: usize>(left: &[u8], right: &[u8]) -> bool {
