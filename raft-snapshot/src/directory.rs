@@ -1,4 +1,4 @@
-//! The directory of a store: its lock, its file names, and file operations whose errors name the path.
+//! A snapshot store's directory: locking, file names, and file operations that include the path in errors.
 //!
 //! The store, its worker and every `ChunkSink` keep a reference to the directory. So the directory stays locked
 //! until all of them are dropped.
@@ -114,7 +114,7 @@ impl<F: Fs> Directory<F> {
         })
     }
 
-    /// The error of the first sync that failed.
+    /// The error from the first failed fsync.
     pub(crate) fn sync_error(&self) -> Option<StoreError> {
         self.sync_error.get().cloned()
     }
@@ -132,7 +132,7 @@ pub(crate) fn drop_cache(file: &impl File, path: &Path) -> Result<(), FsError> {
     file.drop_cache().map_err(failed("drop the cached pages of the file", path))
 }
 
-/// Adds action and path to an error of the operating system.
+/// Adds the operation and path to an I/O error.
 pub(crate) fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FsError {
     move |source| FsError { doing, path: path.to_owned(), source }
 }

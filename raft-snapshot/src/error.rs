@@ -38,7 +38,7 @@ pub struct FsError {
     pub doing: &'static str,
     /// The file or directory that the operation needed.
     pub path: PathBuf,
-    /// The error of the operating system.
+    /// The underlying I/O error.
     pub source: io::Error,
 }
 
@@ -55,8 +55,8 @@ pub struct SyncFailedBefore;
 #[error("the store is closing")]
 pub(crate) struct Closing;
 
-/// Why a directory of snapshots cannot be opened. The failed call has changed nothing, except that it may have
-/// created the directory and a lock file.
+/// Why a snapshot directory cannot be opened. A failed open changes nothing, except that it may create the directory and
+/// its lock file.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -72,9 +72,9 @@ pub enum OpenError {
     /// The file system reported an error. Fix its cause.
     #[error(transparent)]
     Fs(#[from] FsError),
-    /// The newest snapshot cannot be read from the disk, or a newer version of this program wrote it. The
-    /// snapshot may be intact, so the store does not fall back to an older one. Repair the disk, or start the
-    /// newer version. To use the older snapshot, move the file of the newest snapshot out of the directory.
+    /// The newest snapshot is unreadable, or was written by a newer release. It may be intact, so the store does not fall
+    /// back to an older snapshot. Repair the disk or run the newer release. To use the older snapshot anyway, move the
+    /// newest snapshot file out of the directory.
     #[error("{0}; to use an older snapshot instead, move this file out of the directory")]
     File(#[source] FileError),
 }
@@ -85,8 +85,7 @@ pub enum OpenError {
 pub enum JobError {
     /// The snapshot is not newer than the published one. No action is needed.
     #[error(
-        "snapshot of entry {last}: not newer than the published snapshot of entry {latest} (expected a later \
-         entry); no action is needed"
+        "snapshot of entry {last}: not newer than the published snapshot of entry {latest}; no action is needed"
     )]
     NotNewer {
         /// Last entry of the refused snapshot.
@@ -110,7 +109,7 @@ pub enum JobError {
         path: PathBuf,
         /// Bytes written to the file before the error.
         bytes: u64,
-        /// The error of the disk or of the view.
+        /// The error from the disk or the view.
         source: io::Error,
     },
     /// The view's own check of the written file failed, so the snapshot was not published.
@@ -118,7 +117,7 @@ pub enum JobError {
     Unloadable {
         /// Last entry of the snapshot.
         last: EntryId,
-        /// The error of the check.
+        /// The error returned by the check.
         source: io::Error,
     },
     /// The job panicked, probably in the state machine's `SnapshotView::write_to`. The store continues to
@@ -127,7 +126,7 @@ pub enum JobError {
     Panicked {
         /// Last entry of the snapshot.
         last: EntryId,
-        /// Message of the panic.
+        /// The panic message.
         message: String,
     },
     /// Too many jobs are waiting. Try again when a job is done.
@@ -153,7 +152,7 @@ pub enum JobError {
 }
 
 impl JobError {
-    /// Whether the disk is full, or the quota of the user is used up.
+    /// Whether the disk is full or the disk quota is exceeded.
     pub(crate) fn is_full(&self) -> bool {
         match self {
             Self::View { source, .. } | Self::Fs(FsError { source, .. }) => is_full(source),
@@ -162,8 +161,8 @@ impl JobError {
     }
 }
 
-/// Why a `ChunkSink` refuses a snapshot or a chunk, or why a `ChunkSource` cannot return a chunk. For a
-/// corrupt file, the error is a [`FileError`]. For an error of the file system, it is an [`FsError`].
+/// Why a `ChunkSink` refuses a snapshot or a chunk, or why a `ChunkSource` cannot return a chunk. Corruption is reported
+/// as [`FileError`] instead, and file system failures as [`FsError`].
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TransferError {
@@ -186,8 +185,7 @@ pub enum TransferError {
     },
     /// The snapshot is not newer than the published one. No action is needed.
     #[error(
-        "snapshot offer of entry {last}: not newer than the published snapshot of entry {latest} (expected a later \
-         entry); no action is needed"
+        "snapshot offer of entry {last}: not newer than the published snapshot of entry {latest}; no action is needed"
     )]
     NotNewer {
         /// Last entry of the offered snapshot.
@@ -195,15 +193,15 @@ pub enum TransferError {
         /// Last entry of the published snapshot.
         latest: EntryId,
     },
-    /// The offered snapshot does not fit on the disk. The store removes its older snapshots for the next offer.
+    /// The offered snapshot does not fit on the disk. The store removes older snapshots to free space for the next offer.
     #[error(
-        "snapshot offer of entry {last}: the disk has {free} free bytes (expected at least {needed}); add disk \
+        "snapshot offer of entry {last}: the disk has {free} free bytes, but {needed} are needed; add disk \
          space if this error repeats"
     )]
     NoRoom {
         /// Last entry of the offered snapshot.
         last: EntryId,
-        /// The free space of the disk in bytes.
+        /// Free disk space, in bytes.
         free: u64,
         /// The bytes that the snapshot needs.
         needed: u64,
@@ -224,8 +222,8 @@ pub enum TransferError {
         /// Last entry of the removed snapshot.
         last: EntryId,
     },
-    /// The caller called the methods of `ChunkSink` in the wrong order. `have` must be the first call, and no
-    /// call may follow `finish` or an error.
+    /// `ChunkSink` methods were called out of order. `have` must be the first call, and no call may follow `finish` or an
+    /// error.
     #[error(
         "snapshot transfer of entry {last}: {called} called before `have`, after `finish` or after an error; report this bug"
     )]
@@ -242,7 +240,7 @@ pub enum TransferError {
     Chunk {
         /// Number of the chunk, from 0.
         number: u64,
-        /// Length in bytes of the chunk that was passed to `write_chunk`. 0 for an error of `read_chunk`.
+        /// Length in bytes of the chunk passed to `write_chunk`. 0 if the error comes from `read_chunk`.
         found: u64,
         /// Expected length in bytes. 0 if the file has no such chunk.
         expected: u64,

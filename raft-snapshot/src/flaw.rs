@@ -1,4 +1,4 @@
-//! The errors that a snapshot file can have.
+//! Snapshot file validation errors.
 
 use std::fmt;
 use std::io;
@@ -9,7 +9,7 @@ use raft_core::configuration::ConfigurationError;
 use raft_core::snapshot::SnapshotMeta;
 use thiserror::Error;
 
-/// A file is not the expected snapshot.
+/// A snapshot file is unreadable or failed validation.
 #[derive(Debug, Error)]
 #[error("{}: {flaw}", path.display())]
 pub struct FileError {
@@ -31,10 +31,10 @@ pub enum Flaw {
         offset: u64,
         /// Number of bytes that the read requested.
         length: u64,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The file is shorter than any snapshot, or shorter than its header says.
+    /// The file is shorter than the minimum snapshot size, or than its header specifies.
     #[error("file length is {found} bytes (expected at least {expected}); check the disk")]
     Length {
         /// Length of the file in bytes.
@@ -107,8 +107,8 @@ pub enum Flaw {
     },
     /// The configuration in the file cannot be decoded.
     #[error(
-        "offset {offset}: cannot decode the configuration: {source}; run the newer version that wrote it, or \
-         report a bug if there is none"
+        "offset {offset}: cannot decode the configuration: {source}; if a newer version wrote the file, run that version; \
+         otherwise report a bug"
     )]
     Configuration {
         /// Offset of the configuration in the file, not counting page checksums.
@@ -119,18 +119,17 @@ pub enum Flaw {
     /// A newer version wrote the file. The file is intact.
     #[error("{field} is {found} (expected at most {supported}); run the newer version that wrote the file")]
     Unsupported {
-        /// Name of the field whose value this program does not support.
+        /// Name of the field with the unsupported value.
         field: &'static str,
         /// The value in the file.
         found: u32,
-        /// The newest value that this program supports.
+        /// The highest supported value.
         supported: u32,
     },
 }
 
 impl Flaw {
-    /// Whether the file is corrupt. A read error of the disk does not count as corruption, and neither does a
-    /// format that needs a newer version.
+    /// Whether the file is corrupt, as opposed to unreadable or written in a newer format.
     pub(crate) const fn is_damage(&self) -> bool {
         !matches!(self, Self::Read { .. } | Self::Unsupported { .. } | Self::Configuration { .. })
     }
@@ -169,7 +168,7 @@ impl fmt::Display for MetaSummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let members = self.0.configuration.as_ref().map_or(0, |configuration| configuration.members().len());
         let set_at = self.0.configuration_index;
-        write!(f, "entry {} with the {members} members of index {set_at}", self.0.last)
+        write!(f, "entry {} with {members} members configured at index {set_at}", self.0.last)
     }
 }
 

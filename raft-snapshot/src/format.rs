@@ -1,8 +1,7 @@
 //! The fixed parts of a snapshot file: preamble and header at its start, trailer at its end.
 //!
-//! The documentation of the crate describes the layouts. The preamble has its own checksum, which is at the
-//! same offset in every format version and is checked first. So a program can distinguish a file in a newer
-//! format from a corrupt one.
+//! See the crate documentation for the layouts. The preamble has its own checksum, which is at the same offset in every
+//! format version and is checked first. This lets a reader distinguish a newer format from corruption.
 
 use std::sync::Arc;
 
@@ -14,28 +13,23 @@ use raft_core::types::{EntryId, LogIndex, Term};
 use crate::flaw::{Flaw, Part};
 use crate::page::Pages;
 
-/// Smallest size of a page in bytes.
 pub(crate) const MIN_PAGE_BYTES: u32 = 64;
-/// Largest size of a page in bytes.
 pub(crate) const MAX_PAGE_BYTES: u32 = 1 << 20;
-/// Bytes of the preamble.
 pub(crate) const PREAMBLE_BYTES: usize = 48;
-/// Bytes of the trailer.
 pub(crate) const TRAILER_BYTES: usize = 60;
 
 const MAGIC: [u8; 8] = *b"RAFTSNAP";
 const END_MAGIC: [u8; 8] = *b"SNAPEND\n";
 const FORMAT_VERSION: u32 = 1;
-/// Feature bits that this program supports. There are none yet. If a file has an unknown feature bit, the
-/// program cannot read the file.
+/// Supported feature bits (none yet). A file with an unknown feature bit is rejected.
 const FEATURES: u32 = 0;
-/// Bytes of the preamble and of the header fields before the configuration.
+/// Combined size of the preamble and the header fields that precede the configuration.
 const HEADER_FIXED_BYTES: usize = PREAMBLE_BYTES + 8;
 
 /// The first bytes of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Preamble {
-    /// Bytes of each page except the last.
+    /// Page size in bytes. The last page may be shorter.
     pub(crate) page_bytes: u32,
     /// Length of preamble and header together, in bytes, without page checksums.
     pub(crate) header_bytes: u32,
@@ -88,7 +82,7 @@ impl Preamble {
     }
 }
 
-/// Encodes preamble and header of a snapshot with this metadata.
+/// Encodes a snapshot's preamble and header.
 pub(crate) fn encode_header(meta: &SnapshotMeta, page_bytes: u32, state_version: u32) -> Vec<u8> {
     let mut configuration = Vec::new();
     if let Some(members) = &meta.configuration {
@@ -103,7 +97,7 @@ pub(crate) fn encode_header(meta: &SnapshotMeta, page_bytes: u32, state_version:
     header
 }
 
-/// Decodes the header of the snapshot that ends at `last`. `bytes` must be exactly preamble and header.
+/// Decodes the header of the snapshot that ends at `last`. `bytes` must contain exactly the preamble and header.
 pub(crate) fn decode_header(bytes: &[u8], last: EntryId) -> Result<SnapshotMeta, Flaw> {
     let configuration = match &bytes[HEADER_FIXED_BYTES..] {
         [] => None,
@@ -162,7 +156,7 @@ fn check_magic(bytes: &[u8], at: usize, offset: u64, expected: [u8; 8]) -> Resul
     if found == expected { Ok(()) } else { Err(Flaw::Magic { offset, found, expected }) }
 }
 
-/// Adds the part of the file and its offset to a wrong checksum.
+/// Adds the location in the file to a checksum error.
 fn damaged(part: Part, offset: u64) -> impl FnOnce(WrongChecksum) -> Flaw {
     move |WrongChecksum { found, expected }| Flaw::Checksum { part, offset, found, expected }
 }

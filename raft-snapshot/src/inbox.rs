@@ -23,11 +23,11 @@ pub(crate) struct Inbox<F> {
     owner: u64,
     /// A weak reference to the writing sink's ticket, which shows whether that sink still exists.
     held: Weak<u64>,
-    /// A verified and durable file that waits to be published.
+    /// A verified, durable file that is waiting to be published.
     pub(crate) finished: Option<Received<F>>,
 }
 
-/// A received and verified file that still has the name of a partial file.
+/// A received and verified file that still has its `.part` name.
 #[derive(Debug)]
 pub(crate) struct Received<F> {
     pub(crate) part: PathBuf,
@@ -49,7 +49,7 @@ impl<F> Inbox<F> {
         self.check_owner(**ticket, last)
     }
 
-    /// Whether no sink can write, and no file waits to be published.
+    /// Whether there is neither an active sink nor a file waiting to be published.
     pub(crate) fn is_idle(&self) -> bool {
         self.held.strong_count() == 0 && self.finished.is_none()
     }

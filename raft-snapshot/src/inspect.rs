@@ -44,7 +44,7 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
     for last in published {
         let path = dir.join(Name::Snapshot(last).to_string());
         let file = match fs.open(&path, false) {
-            // The process that uses the directory has replaced this snapshot by a newer one.
+            // A running node has replaced this snapshot since the directory was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             file => file.map_err(failed("open the file", &path))?,
         };
@@ -60,9 +60,8 @@ pub fn inspect<F: Fs>(dir: &Path, fs: &F, options: Options) -> Result<Vec<Inspec
     Ok(inspected)
 }
 
-/// Returns how many bytes in `dir` the store can reclaim for the next snapshot. The result counts the written
-/// part of a snapshot that is being created or received, corrupt snapshots, and all snapshots except the newest
-/// one. Unreadable files do not count.
+/// Returns how many bytes in `dir` the store can reclaim for the next snapshot: the space used by partial files, corrupt
+/// snapshots, and all snapshots except the newest. Unreadable files are skipped.
 pub fn reusable_bytes<F: Fs>(dir: &Path, fs: &F) -> u64 {
     let names = fs.read_dir(dir).unwrap_or_default();
     let names: Vec<Name> = names.iter().filter_map(|name| name.parse().ok()).collect();

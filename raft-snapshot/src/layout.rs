@@ -1,4 +1,4 @@
-//! The layout of one file, and verified reads of any range of it.
+//! Locates the sections of a snapshot file, and reads byte ranges with checksum verification.
 
 use bytes::Bytes;
 use raft_core::fs::File;
@@ -7,7 +7,7 @@ use crate::flaw::Flaw;
 use crate::format::{PREAMBLE_BYTES, Preamble, TRAILER_BYTES, Trailer, check};
 use crate::page::{self, Pages};
 
-/// The offsets and lengths of the parts of one file.
+/// The offsets and lengths of a snapshot file's sections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     /// The pages. The trailer follows them at the end of the file.

@@ -1,4 +1,4 @@
-//! Locks the mutexes of the store.
+//! A mutex locking helper.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

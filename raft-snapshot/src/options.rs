@@ -1,19 +1,19 @@
-//! Options of the store.
+//! Snapshot store options.
 
 use crate::error::OptionsError;
 use crate::format::{MAX_PAGE_BYTES, MIN_PAGE_BYTES};
 
-/// The maximum of [`Options::chunk_bytes`]. A chunk of this size fits into one message.
+/// The upper limit for [`Options::chunk_bytes`]. A chunk of this size fits into one message.
 pub const MAX_CHUNK_BYTES: u32 = 16 << 20;
 
-/// Options of the store. They cannot change while the store is open.
+/// Snapshot store options. They cannot change while the store is open.
 ///
 /// `page_bytes` and `state_version` must be equal on all members, because they change the bytes of the files.
 /// With different values, nodes write different files for the same state. A new leader then cannot resume a
 /// transfer that the old leader started. The store can read files with any page size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Bytes of each page of a new file, checksum included. 64 bytes to 1 MiB.
+    /// Page size for new files, including the checksum. 64 bytes to 1 MiB.
     pub page_bytes: u32,
     /// Size of the chunks in which this node sends a snapshot. 1 byte to 16 MiB. Use a multiple of
     /// `page_bytes`. Otherwise the sender reads some pages twice, and a resumed transfer repeats some chunks.

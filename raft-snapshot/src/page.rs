@@ -18,7 +18,7 @@ use raft_core::types::EntryId;
 
 use crate::flaw::{Flaw, Part};
 
-/// Bytes of the checksum at the end of a page.
+/// Size of the checksum at the end of each page.
 pub(crate) const CHECKSUM_BYTES: usize = 4;
 
 /// The offsets and lengths of the pages of one file. The first page starts at offset 0, and there are no
@@ -101,7 +101,7 @@ fn checksum(last: EntryId, number: u64, content: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Fills `buffer` with the bytes from `offset` on.
+/// Fills `buffer` from the file, starting at `offset`.
 pub(crate) fn read(file: &impl File, buffer: &mut [u8], offset: u64) -> Result<(), Flaw> {
     let length = buffer.len() as u64;
     let source = match file.read_exact_at(buffer, offset) {

@@ -1,4 +1,4 @@
-//! Reads and verifies a snapshot on a second thread, while the state machine decodes the earlier parts.
+//! Reads and verifies a snapshot on a background thread, while the state machine decodes the data already read.
 
 use std::io::{self, Cursor, Read};
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -7,10 +7,10 @@ use std::thread;
 const PART_BYTES: usize = 256 << 10;
 const WAITING_PARTS: usize = 8;
 
-/// Starts its thread at the first read. The thread ends soon after this value is dropped.
+/// A prefetching reader. Its thread starts on the first read and exits soon after the reader is dropped.
 pub(crate) struct ReadAhead {
     source: Option<Box<dyn Read + Send>>,
-    /// An empty part marks the end of the snapshot.
+    /// An empty buffer marks the end of the snapshot.
     parts: Option<Receiver<io::Result<Vec<u8>>>>,
     part: Cursor<Vec<u8>>,
     has_ended: bool,

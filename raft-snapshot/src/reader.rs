@@ -9,15 +9,14 @@ use raft_core::fs::File;
 use crate::flaw::{FileError, Flaw};
 use crate::scan::{Scan, Verified};
 
-/// The body of a published snapshot as a stream. It reads nothing from the disk before the first call of
-/// `read`.
+/// Streams the body of a published snapshot. Does no disk I/O until the first `read`.
 ///
-/// The reader verifies each page before it returns bytes of this page. It reports the end only after it has
-/// verified the digest of the whole file. After an error, each further call returns an error too.
+/// Each page is verified before its bytes are returned, and the whole file's digest is verified before EOF is reported.
+/// After an error, all later reads fail too.
 pub(crate) struct BodyReader<F> {
     path: PathBuf,
     file: Arc<F>,
-    /// The digest that an earlier pass has found.
+    /// The expected digest, if the file was verified earlier.
     digest: Option<[u8; 32]>,
     newest_state: u32,
     scan: Option<Scan<F>>,

@@ -25,8 +25,8 @@ use crate::scan::Verified;
 use crate::store::SnapshotFiles;
 
 /// What to do when a snapshot is corrupt.
-const ADVICE: &str = "an older snapshot and the log, or another node, can replace a corrupt snapshot. \
-    Never replace the whole directory with an older copy, which lacks votes and acknowledged entries";
+const ADVICE: &str = "the state can be recovered from an older snapshot and the log, or from another node. \
+    Never replace the whole directory with an older copy, which would be missing votes and acknowledged entries";
 
 impl<F: Fs> SnapshotFiles<F> {
     /// Opens the snapshots in `dir`. Creates the directory if it does not exist. The parent of `dir` should
@@ -75,11 +75,11 @@ pub struct OpenReport {
     pub refused: Vec<FsError>,
 }
 
-/// A published snapshot that is corrupt now.
+/// A published snapshot that has become corrupt.
 #[derive(Debug)]
 pub struct Damaged {
-    /// The last entry of the snapshot, according to its file name. The log may already have removed the
-    /// entries up to this one. In that case, entries are missing between an older snapshot and the log.
+    /// The snapshot's last entry, according to its file name. If the log has already been compacted up to this entry,
+    /// there is a gap between any older snapshot and the log.
     pub last: EntryId,
     /// The file, and what is wrong with it.
     pub reason: FileError,

@@ -56,8 +56,7 @@ impl<F: File> Scan<F> {
         decode_header(&header, self.layout.pages.last())
     }
 
-    /// Returns the next part of the body. The part is empty at the end, when every byte of the file is
-    /// verified.
+    /// Returns the next slice of the body. An empty slice means EOF, and that the whole file has been verified.
     pub(crate) fn fill(&mut self) -> Result<&[u8], Flaw> {
         if self.unread.is_empty() && !self.load()? {
             let (found, expected) = (self.hasher.finalize(), self.trailer.0.digest);
@@ -92,13 +91,13 @@ impl<F: File> Scan<F> {
     }
 }
 
-/// A file that was verified as a whole. It stays open, so that it can be read even after it is unlinked.
+/// A fully verified file. It stays open, so that it can be read even after it is unlinked.
 #[derive(Debug)]
 pub(crate) struct Verified<F> {
     pub(crate) info: SnapshotInfo,
     pub(crate) pages: Pages,
     pub(crate) file: Arc<F>,
-    /// Whether a transfer has since failed to read a part of the file.
+    /// Set if a transfer fails to read the file after it was verified.
     pub(crate) is_unreadable: AtomicBool,
 }
 

@@ -20,8 +20,8 @@ use crate::reader::BodyReader;
 use crate::scan::Verified;
 use crate::source::Sources;
 
-/// While the store verifies a new file, it drops the file from the page cache each time it has read this many
-/// bytes. This keeps a large file from pushing the data of other files out of the cache.
+/// Bytes read between page cache evictions while verifying a new file. Evicting the file keeps a large snapshot from
+/// pushing other data out of the cache.
 const CACHED_BYTES: usize = 32 << 20;
 
 /// The state of one store. Only the worker publishes snapshots.
@@ -105,13 +105,12 @@ impl<F: Fs> Shared<F> {
     /// removed a snapshot or ended a transfer.
     pub(crate) fn make_room(&self) -> Result<bool, FsError> {
         let has_freed = self.sources.close_older(self.last()) | self.remove_spare_snapshots()?;
-        // Journaling file systems reuse the space of a removed file only after the removal is durable.
+        // Sync now, because journaling file systems reuse a removed file's space only once the removal is durable.
         self.directory.sync()?;
         Ok(has_freed)
     }
 
-    /// Removes the corrupt snapshots, and those that are older than the newest one. Returns whether there was
-    /// such a file.
+    /// Removes corrupt snapshots and all but the newest snapshot. Returns whether anything was removed.
     pub(crate) fn remove_spare_snapshots(&self) -> Result<bool, FsError> {
         let newest = self.last();
         let mut names = self.directory.names()?;
@@ -131,7 +130,7 @@ impl<F: Fs> Shared<F> {
         Some((meta, Box::new(BodyReader::new(path, &snapshot, self.options.state_version))))
     }
 
-    /// Returns the ticket of a new sink, which is higher than that of all earlier sinks.
+    /// Returns the next sink sequence number.
     pub(crate) fn next_ticket(&self) -> u64 {
         self.sinks.fetch_add(1, Ordering::Relaxed) + 1
     }

@@ -39,7 +39,7 @@ const MAX_CHUNKS: u64 = 1 << 24;
 pub(crate) struct FileSink<F: Fs> {
     shared: Arc<Shared<F>>,
     info: SnapshotInfo,
-    /// Decides which sink may write: a newer sink has a higher ticket and replaces older sinks.
+    /// This sink's sequence number. A sink with a higher number supersedes it.
     ticket: Arc<u64>,
     stage: Stage<F::File>,
 }
@@ -102,7 +102,8 @@ impl<F: Fs> FileSink<F> {
     /// Opens the partial file, sets its length, and finds the chunks that it already has.
     fn open_part(&self, part: &Path) -> io::Result<(F::File, ChunkSet)> {
         let file = self.shared.directory.open_or_create(part)?;
-        // `set_len` allocates no space. Without this check, each attempt would fill the disk before it fails.
+        // Check free space first: `set_len` allocates nothing, so each attempt would otherwise fill the disk before
+        // failing.
         let found = file.allocated().map_err(failed("read the size of the file", part))?;
         let (needed, free) = (self.info.length.saturating_sub(found), self.shared.directory.available()?);
         if free < needed {
@@ -213,8 +214,8 @@ fn held_chunks(file: &impl File, info: &SnapshotInfo, options: &Options) -> Resu
     Ok(held)
 }
 
-/// The page layout of a partial file, according to its preamble. Without a valid preamble, this function
-/// assumes the page size of this node.
+/// The page layout of a partial file, according to its preamble. Falls back to this node's page size if the preamble is
+/// invalid.
 fn pages_of(file: &impl File, info: &SnapshotInfo, options: &Options) -> Result<Pages, Flaw> {
     match unless_damaged(Layout::read(file, info.length, options.state_version))? {
         Some(layout) => Ok(layout.pages),
@@ -239,7 +240,7 @@ fn all_chunks(info: &SnapshotInfo) -> ChunkSet {
     all
 }
 
-/// Checks that size and number of the chunks in an offer are acceptable.
+/// Checks that an offer's chunk size and chunk count are in range.
 fn check_numbers(info: &SnapshotInfo) -> Result<(), TransferError> {
     let within = |field, found: u64, least: u64, greatest: u64| match (least..=greatest).contains(&found) {
         true => Ok(()),

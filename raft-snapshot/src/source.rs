@@ -35,8 +35,8 @@ pub(crate) struct FileSource<F> {
 /// a transfer has no timeout. So on a full disk, the store closes the stalled sources of older snapshots.
 pub(crate) struct Sources<F> {
     slots: Mutex<Vec<Weak<Mutex<Slot<F>>>>>,
-    /// Whether the store also closes sources that make progress. A slow transfer then finishes only when
-    /// snapshots become less frequent.
+    /// Whether to close active sources as well as stalled ones. If set, a slow transfer may not finish until snapshots
+    /// become less frequent.
     pub(crate) closes_active: AtomicBool,
 }
 
@@ -55,8 +55,8 @@ impl<F: File> Sources<F> {
         FileSource { path, last, slot }
     }
 
-    /// Closes the sources of snapshots that end before `newest`. Unless `closes_active` is set, spares those that
-    /// were used since the previous call. Returns whether it closed a source.
+    /// Closes the sources of snapshots older than `newest`, and returns whether any were closed. Sources used since the
+    /// previous call stay open unless `closes_active` is set.
     pub(crate) fn close_older(&self, newest: EntryId) -> bool {
         let closes_active = self.closes_active.load(Ordering::Relaxed);
         let slots: Vec<_> = lock(&self.slots).iter().filter_map(Weak::upgrade).collect();

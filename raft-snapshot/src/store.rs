@@ -24,7 +24,7 @@ use crate::worker::{Job, Worker};
 /// keep a view of the state machine in memory.
 pub(crate) const MAX_WAITING: usize = 16;
 
-/// The snapshot files in one directory. The documentation of the crate describes the files and the guarantees.
+/// A snapshot store backed by a directory. See the crate documentation for the file format and guarantees.
 pub struct SnapshotFiles<F: Fs> {
     pub(crate) shared: Arc<Shared<F>>,
     pub(crate) worker: Worker<F>,
@@ -45,8 +45,8 @@ impl<F: Fs> SnapshotFiles<F> {
         Self { shared, worker, jobs: VecDeque::new() }
     }
 
-    /// Writes later snapshots at the full speed of the disk. Use it only while no log syncs to that disk, as in a
-    /// restore. The files and their durability stay the same.
+    /// Writes subsequent snapshots at full disk speed. Use this only while no log is being written to the same disk, for
+    /// example during a restore. File contents and durability are unaffected.
     pub const fn disable_throttling(&mut self) {
         self.worker.is_throttled = false;
     }
@@ -54,8 +54,8 @@ impl<F: Fs> SnapshotFiles<F> {
     /// When a new snapshot does not fit, aborts all transfers of older snapshots instead of only the stalled ones.
     /// Transfers of the newest snapshot continue.
     ///
-    /// Use this if the log shares the disk. A transfer keeps its file open, so snapshots would fail until it ends,
-    /// and the log could fill the disk for good in the meantime.
+    /// Use this if the log shares the disk. A transfer keeps its file's space allocated, so new snapshots would fail
+    /// until it ends, and meanwhile the log could fill the disk permanently.
     pub fn abort_old_transfers_when_full(&mut self) {
         self.shared.sources.closes_active.store(true, Ordering::Relaxed);
     }
@@ -77,7 +77,7 @@ impl<F: Fs> SnapshotFiles<F> {
     }
 }
 
-/// The error of a job that does not fit into the queue.
+/// The error for a job that is rejected because the queue is full.
 pub(crate) const fn busy(last: EntryId) -> JobError {
     JobError::Busy { last, waiting: MAX_WAITING }
 }

@@ -17,7 +17,7 @@ use crate::sink::FileSink;
 use crate::store::{MAX_WAITING, SnapshotFiles, busy};
 use crate::worker::Job;
 
-/// A [`SnapshotFiles`] that works on its own thread with a low priority.
+/// Runs a [`SnapshotFiles`] on a dedicated low-priority thread.
 ///
 /// When a `SnapshotThread` is dropped, it aborts the current job, reports the waiting jobs as failed, and
 /// waits for its thread to end.

@@ -1,6 +1,6 @@
 //! Runs the jobs of the store, one at a time: creates and publishes snapshots, and removes old ones.
 //!
-//! A publication has these steps, in this order:
+//! Publishing a snapshot takes these steps:
 //! 1. Write the partial file and sync it.
 //! 2. Read the file back from the disk and verify all of it. Then run the view's own check, if it has one.
 //! 3. Give the file its final name and sync the directory. From now on, the snapshot survives a restart.
@@ -54,7 +54,7 @@ impl Job {
         }
     }
 
-    /// Returns a function that creates the event for a failure of this job.
+    /// Returns a function that builds this job's failure event.
     pub(crate) fn failure(&self) -> impl FnOnce(JobError) -> SnapshotEvent + use<> {
         let (last, received) = (self.last(), matches!(self, Self::Publish { .. }));
         move |reason| SnapshotEvent::Failed { last, received, reason: Arc::new(reason) }
@@ -67,7 +67,7 @@ pub(crate) struct Worker<F: Fs> {
     pub(crate) events: Sink<SnapshotEvent>,
     /// Set when the store is closing. The current job then stops soon, and the waiting jobs fail.
     pub(crate) closing: Arc<AtomicBool>,
-    /// Whether the writer leaves the disk to the log for half of the time.
+    /// Whether the writer pauses half of the time, to leave disk bandwidth for the log.
     pub(crate) is_throttled: bool,
     /// The id of the last entry of each published snapshot, in ascending order. Older snapshots may be
     /// corrupt, because the store verifies only the newest one at startup. They may also be removed already.
@@ -123,8 +123,7 @@ impl<F: Fs> Worker<F> {
                 written = self.write(&part, meta, &*view);
             }
         }
-        // Drop the view before the slow verification, because the view keeps old data of the state machine in
-        // memory.
+        // Drop the view before the slow verification, because it pins old state machine data in memory.
         drop(view);
         let (expected, check) = written?;
         let snapshot: Verified<_> = self.shared.read_back::<JobError>(&part, &self.closing)?;
@@ -142,7 +141,7 @@ impl<F: Fs> Worker<F> {
         self.install(&part, snapshot)
     }
 
-    /// Writes and syncs a new file. Returns its digest, and the check that the view leaves to the store.
+    /// Writes and syncs a new file. Returns its digest and the view's deferred check, if any.
     fn write(
         &self,
         part: &Path,
@@ -189,13 +188,12 @@ impl<F: Fs> Worker<F> {
         Ok(info)
     }
 
-    /// Removes old snapshots. Normally keeps the newest two. Keeps only the newest snapshot if the free disk
-    /// space is less than twice that snapshot's size. On such a disk, a second snapshot could leave so little
-    /// space that the server refuses writes permanently. Also removes partial files that no transfer can
-    /// continue.
+    /// Removes old snapshots, and partial files that no transfer can resume. Normally keeps the newest two snapshots, but
+    /// only the newest if free space is less than twice its size. Keeping both could then leave so little space that the
+    /// server refuses writes permanently.
     fn retire(&mut self) {
-        // If the newest snapshot is corrupt, a restart needs the older one. It stays until a write fails for
-        // lack of space. Keeping it even then would prevent every later snapshot.
+        // If the newest snapshot is corrupt, keep the older one, which a restart would need. It is removed only when a
+        // write runs out of space, because no new snapshot could be written otherwise.
         let intact = self.shared.latest().filter(|newest| !newest.is_unreadable.load(Ordering::Relaxed));
         let needed = intact.map_or(0, |newest| newest.info.length * 2);
         let lacks_room = self.shared.directory.available().is_ok_and(|available| available < needed);
@@ -207,8 +205,8 @@ impl<F: Fs> Worker<F> {
         self.remove_parts_through(self.shared.last());
     }
 
-    /// Removes received files, partial or complete, that are unpublished and obsolete. A file is obsolete if
-    /// its last entry is not newer than `covered`. Returns whether there was such a file.
+    /// Removes unpublished received files, partial or complete, whose last entry is not newer than `covered`. Returns
+    /// whether any were found.
     fn remove_parts_through(&self, covered: EntryId) -> bool {
         let is_useless = |last: EntryId| last.index <= covered.index || last.term < covered.term;
         // Close the received file first, because a removed file occupies disk space until it is closed.
@@ -216,10 +214,10 @@ impl<F: Fs> Worker<F> {
         self.remove_parts(is_useless)
     }
 
-    /// Removes the files of interrupted transfers. Such a transfer may never resume, because the next leader can
-    /// send entries instead. Returns whether there was such a file.
+    /// Removes the files of interrupted transfers, and returns whether any were found. These transfers may never resume,
+    /// because the next leader can send log entries instead.
     fn remove_abandoned_parts(&self) -> bool {
-        // The inbox stays locked, so that no sink resumes a file during its removal.
+        // Hold the inbox lock, so that no sink resumes a file while it is being removed.
         let inbox = self.shared.inbox();
         inbox.is_idle() && self.remove_parts(|_| true)
     }
@@ -243,7 +241,7 @@ impl<F: Fs> Worker<F> {
     }
 }
 
-/// Ends a long check when the store closes.
+/// A reader that fails once the store is closing, to abort a long-running snapshot check.
 struct UntilClosing<'a, R> {
     body: R,
     closing: &'a AtomicBool,

@@ -4,9 +4,9 @@
 //! machine's view writes. They do not depend on a clock, node, cluster or random number, or on how the view
 //! splits its writes.
 //!
-//! A large file must not delay the log, which syncs to the same disk. So the writer syncs after each piece of
-//! [`PIECE_BYTES`]. Then it pauses for as long as writing the piece took, but at most for [`MAX_PAUSE`].
-//! A writer without throttling does neither, and an urgent snapshot has no pauses.
+//! Writing a large file must not delay the log's fsyncs on the same disk. The writer therefore syncs every
+//! [`PIECE_BYTES`], then pauses for as long as that write took, up to [`MAX_PAUSE`]. Urgent snapshots skip the pauses.
+//! Disabling throttling skips both the pauses and the periodic fsyncs.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,10 +21,10 @@ use crate::error::Closing;
 use crate::format::Trailer;
 use crate::page;
 
-/// Bytes that the writer writes between two fsyncs.
+/// Bytes written between fsyncs.
 pub(crate) const PIECE_BYTES: u64 = 4 << 20;
 
-/// The maximum time for which the writer pauses after each fsync.
+/// The maximum pause after each fsync.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// A file that is being written. The caller writes the header, then the body, through [`Write`].
@@ -139,7 +139,7 @@ impl<'a, F: File> FileWriter<'a, F> {
         if self.is_throttled {
             self.file.sync_data()?;
         }
-        // Linux also starts to write the unsynced pages here, so the disk works while the next piece is encoded.
+        // On Linux, this also starts writeback of dirty pages, so disk I/O overlaps with encoding the next piece.
         self.file.drop_cache()?;
         self.failed = false;
         let end = Instant::now() + self.piece.1.elapsed().min(MAX_PAUSE);

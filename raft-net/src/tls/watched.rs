@@ -12,7 +12,8 @@ pub(super) struct Watched<T> {
     pub(super) value: Arc<T>,
     /// The last contents read, valid or not. Comparing sizes and timestamps would miss some changes.
     files: Vec<File>,
-    /// A failed load is repeated, because its result can depend on other files and on the time.
+    /// A failed load is retried even if the files are unchanged, because it can depend on other files and the current
+    /// time.
     has_failed: bool,
 }
 
@@ -25,9 +26,9 @@ impl<T> Watched<T> {
         Ok(Self { value: load(&files)?.into(), files, has_failed: false })
     }
 
-    /// Loads the files again if they have changed. Keeps the earlier value if that fails. `what` names the value.
+    /// Reloads the files if they have changed, keeping the previous value on failure. `what` names the value in logs.
     pub(super) fn refresh(&mut self, what: &str, load: impl FnOnce(&[File]) -> Result<T, TlsError>) {
-        // A pipe gives its contents only once, and another read can block.
+        // Do not reload from a pipe: it can be read only once, and a second read can block.
         if self
             .files
             .iter()

@@ -20,17 +20,17 @@ use x509_cert::spki::AlgorithmIdentifierOwned;
 use super::flaw::{Flaw, Reason};
 use super::ids::Decodable;
 
-/// Messages truncate names to this length, because the other end controls them.
+/// Names in error messages are truncated to this length, because they are untrusted input.
 const QUOTED_CHARACTERS: usize = 200;
 
-/// The end of a connection that uses a certificate.
+/// Whether a certificate is used by a server or a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Server,
     Client,
 }
 
-/// `[RFC 5280 §4.1]`
+/// A parsed X.509 certificate. `[RFC 5280 §4.1]`
 #[derive(Clone, Debug)]
 pub(super) struct Certificate {
     pub(super) der: CertificateDer<'static>,
@@ -130,7 +130,7 @@ impl Certificate {
         self.public_key == other.public_key && self.fields.subject() == other.fields.subject()
     }
 
-    /// The bytes that the issuer has signed, and its signature. `None` if the certificate names two different algorithms.
+    /// The signed bytes and the issuer's signature. `None` if the certificate's two signature algorithm fields differ.
     pub(super) fn signed(&self) -> Option<(&[u8], &[u8])> {
         let mut parts = SliceReader::new(AnyRef::from_der(&self.der).ok()?.value()).ok()?;
         let message = parts.tlv_bytes().ok()?;
@@ -185,7 +185,7 @@ impl Certificate {
         })
     }
 
-    /// The names that the name constraints permit and those that they exclude, or `None` if there are no valid ones.
+    /// The permitted and the excluded names, or `None` if the name constraints extension is missing or invalid.
     pub(super) fn constrained_names(&self) -> Option<[Vec<GeneralName>; 2]> {
         let NameConstraints { permitted_subtrees, excluded_subtrees } = extension(&self.fields).ok()??;
         Some(
@@ -194,7 +194,7 @@ impl Certificate {
         )
     }
 
-    /// The common name of the subject, unless it is empty. Of several, the last one counts, as in etcd.
+    /// The subject's common name, unless it is empty. If there are several, the last is used, as in etcd.
     pub(super) fn common_name(&self) -> Option<String> {
         let value = &self.fields.subject().iter().filter(|part| part.oid == rfc4519::CN).last()?.value;
         let name = match value.tag() {
@@ -254,7 +254,7 @@ where
     Ok(fields.get_extension()?.map(|(_is_critical, value)| value))
 }
 
-/// The items of an extension that is a list. An absent extension has none.
+/// The items of a list-valued extension. Empty if the extension is absent.
 fn items(fields: &TbsCertificateInner<Raw>, id: ObjectIdentifier) -> der::Result<Vec<Any>> {
     let found = fields.extensions().into_iter().flatten().find(|extension| extension.extn_id == id);
     found.map_or(Ok(Vec::new()), |extension| Vec::from_der(extension.extn_value.as_bytes()))
@@ -271,7 +271,7 @@ pub(super) struct RevocationList<'a> {
 /// Returns `None` if any entry is invalid. x509-cert cannot parse the version 1 CRLs that `openssl ca` writes.
 pub(super) fn revocation_list(der: &[u8]) -> Option<RevocationList<'_>> {
     let fields = elements(elements(&AnyRef::from_der(der).ok()?)?.first()?)?;
-    // The entries follow the times of the list. A certificate has no time at this level.
+    // The entries follow the CRL's timestamps. A certificate has no timestamp at this depth, so it is rejected.
     let is_time = |field: &AnyRef<'_>| [Tag::UtcTime, Tag::GeneralizedTime].contains(&field.tag());
     let entries = match fields.get(fields.iter().rposition(is_time)? + 1) {
         Some(entries) if entries.tag() == Tag::Sequence => elements(entries)?,

@@ -1,20 +1,20 @@
-//! Computes the pause before the next attempt to connect.
+//! Computes the delay before reconnecting.
 
 use std::time::Duration;
 
 use raft_core::rng::Rng;
 
-/// Bounds of the pause between two attempts.
+/// Minimum and maximum delay between connection attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackoffBounds {
-    /// Pause after the first failure, before jitter.
+    /// Delay after the first failure, before jitter.
     pub shortest: Duration,
-    /// Pause after many failures, before jitter.
+    /// Maximum delay, before jitter.
     pub longest: Duration,
 }
 
-/// Exponential backoff with jitter. Each pause is a random 50% to 100% of a nominal length, which doubles
-/// after each failure. The jitter keeps nodes from all reconnecting at the same time after a partition.
+/// Exponential backoff with jitter. Each delay is a random 50% to 100% of a base delay, which doubles after each failure.
+/// The jitter keeps nodes from all reconnecting at the same time after a partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     bounds: BackoffBounds,
@@ -27,7 +27,7 @@ impl Backoff {
         Self { bounds, next: bounds.shortest, rng }
     }
 
-    /// Returns the pause before the next attempt, and doubles the nominal length up to `bounds.longest`.
+    /// Returns the delay before the next attempt, and doubles the base delay up to `bounds.longest`.
     pub(crate) fn pause(&mut self) -> Duration {
         let nominal = self.next.min(self.bounds.longest);
         self.next = nominal.saturating_mul(2);
@@ -36,7 +36,7 @@ impl Backoff {
         half + Duration::from_nanos(jitter)
     }
 
-    /// Returns to the shortest pause. Call this after a successful attempt.
+    /// Resets the delay to its minimum. Call this after a successful attempt.
     pub(crate) const fn reset(&mut self) {
         self.next = self.bounds.shortest;
     }

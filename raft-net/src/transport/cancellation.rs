@@ -9,20 +9,19 @@ use std::future::Future;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// The half of a cancellation pair that the owner of the task keeps. Dropping it cancels the work.
+/// The owner's half of a cancellation pair. Dropping it cancels the work.
 #[derive(Debug)]
 pub(crate) struct CancelOnDrop {
     _sender: oneshot::Sender<Infallible>,
 }
 
-/// The half of a cancellation pair that the task keeps.
+/// The task's half of a cancellation pair.
 #[derive(Debug)]
 pub(crate) struct CancelToken {
     /// `None` after the cancellation.
     receiver: Option<oneshot::Receiver<Infallible>>,
 }
 
-/// Creates the two halves of a cancellation.
 pub(crate) fn cancellation() -> (CancelOnDrop, CancelToken) {
     let (sender, receiver) = oneshot::channel();
     (CancelOnDrop { _sender: sender }, CancelToken { receiver: Some(receiver) })
@@ -39,8 +38,8 @@ pub(crate) fn spawn_cancellable(
 }
 
 impl CancelToken {
-    /// Runs `work` to its end. Returns `None` if the work is cancelled first. Every later call then returns
-    /// `None` at once.
+    /// Runs `work` to completion, or returns `None` if cancelled first. Once cancelled, always returns `None`
+    /// immediately.
     pub(crate) async fn run_until_cancelled<F: Future>(&mut self, work: F) -> Option<F::Output> {
         let receiver = self.receiver.as_mut()?;
         tokio::select! {

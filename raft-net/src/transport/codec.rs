@@ -37,12 +37,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::frame::{Frame, FramePart, TooLong, WriteBuffer};
 
-/// The frame is not a message, or the message does not fit into a frame.
+/// A frame does not contain a valid message, or a message does not fit into a frame.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CodecError {
     /// The header cannot be decoded with this protocol version.
-    #[error("{what}: cannot decode the header (expected one of this protocol version)")]
+    #[error("{what}: cannot decode the header with this protocol version")]
     Header {
         /// The expected kind of message.
         what: &'static str,
@@ -71,7 +71,7 @@ pub enum CodecError {
     /// The configuration in a snapshot offer is invalid.
     #[error(transparent)]
     Configuration(#[from] ConfigurationError),
-    /// A snapshot chunk was changed during transmission.
+    /// A snapshot chunk was corrupted in transit.
     #[error("snapshot chunk {number}: crc is {found:#010x} (expected {expected:#010x})")]
     Chunk {
         /// Number of the chunk.
@@ -100,8 +100,7 @@ pub enum CodecError {
     TooLong(#[from] TooLong),
 }
 
-/// The message header, with which the head of each frame starts. The order of the variants is part of the
-/// protocol.
+/// The message header at the start of each frame's head. The variant order is part of the protocol.
 #[derive(Debug, Serialize, Deserialize)]
 enum Header {
     RequestVote(RequestVote),

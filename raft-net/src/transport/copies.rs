@@ -17,7 +17,8 @@ use crate::transport::handshake::{Hello, Lane, Refusal, Refused};
 use crate::transport::places::{Claim, Holder, Probe, RefusedCopy};
 use crate::transport::shared::{Shared, State};
 
-/// A member that does not answer a probe within this time counts as gone. This can delay a member that has moved.
+/// A member that does not respond to a probe within this time is presumed down. A member that has moved may have to wait
+/// this long to reconnect.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The process that accepted an outgoing connection.
@@ -34,7 +35,7 @@ impl Responder {
 }
 
 impl Shared {
-    /// Fails if a caller is a copy.
+    /// Fails if the connecting peer is a copy.
     pub(super) async fn check_caller(&self, call: &Call) -> Result<(), Refusal> {
         let Hello { opening, body } = &call.hello;
         let Some(Process { incarnation, descent }) =
@@ -48,7 +49,7 @@ impl Shared {
         self.check(Claim { member: opening.node.id, incarnation, descent, address }).await
     }
 
-    /// Records that a peer has answered at `address`. Fails if a copy has answered.
+    /// Records that a peer responded at `address`. Fails if the responder is a copy.
     pub(super) async fn reach(&self, address: &str, responder: &Responder) -> Result<(), ConnectionError> {
         let peer = &responder.hello.opening.node;
         if let Err(refusal) = self.check_answer(address, responder).await {
@@ -65,7 +66,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Fences this node if a peer has caught it as a copy.
+    /// Fences this node if `error` shows that a peer has identified it as a copy.
     pub(super) fn note_failure(self: &Arc<Self>, peer: NodeId, address: &str, error: &ConnectionError) {
         let ConnectionError::Refused(refused) = error else { return };
         let Refusal::Copy { original, is_lasting: true, .. } = &refused.refusal else { return };
@@ -142,7 +143,7 @@ impl Shared {
             .then_some(responder)
     }
 
-    /// Connects to a member only so that the member can check this fenced node.
+    /// Connects this fenced node to a member, so that the member runs its own clone check on it.
     async fn present_to(self: Arc<Self>, member: NodeId, address: String) {
         let hello = self.hello(Lane::Greeting, Some(member));
         let connector = self.connector_for(member);
@@ -159,23 +160,24 @@ impl Shared {
 }
 
 impl State {
-    /// Fails if this node is fenced from the caller.
+    /// Fails if this node is fenced and may not communicate with the connecting peer.
     pub(super) fn check_fence(&self, call: &Call) -> Result<(), Refusal> {
         if self.directory.register.talks_to(call.hello.opening.node.id) {
             return Ok(());
         }
-        // This is the closest refusal that older releases can decode.
+        // Fall back to `WrongReceiver`, the closest refusal that older releases can decode.
         Err(self.own_refusal(call).unwrap_or(Refusal::WrongReceiver { meant: call.hello.body.receiver }))
     }
 
-    /// The refusal with which a fenced node identifies itself as a copy, if the caller can decode it.
+    /// If this node is fenced, returns a refusal that identifies it as a copy. `None` if the peer is too old to decode
+    /// it.
     pub(super) fn own_refusal(&self, call: &Call) -> Option<Refusal> {
         let original = self.directory.register.own_original().filter(|_| call.process.is_some())?;
         let address = self.directory.local().peer_address.clone();
         Some(Refusal::Copy { address, original: original.clone(), is_lasting: false })
     }
 
-    /// The copies that this node has refused, and this node if members have caught it.
+    /// The copies that this node has refused. Includes this node itself if members have identified it as a copy.
     pub(super) fn refused_copies(&self) -> Vec<RefusedCopy> {
         let register = &self.directory.register;
         let local = self.directory.local();
@@ -203,8 +205,8 @@ pub(super) async fn present_while_fenced(shared: Arc<Shared>) {
     }
 }
 
-/// Probes the recorded addresses that members have moved away from, until dropped. If all members have moved, a restarted
-/// old machine cannot reach them, so it would otherwise stay undetected until it could displace the member.
+/// Probes members' former addresses until dropped. If every member has moved, a restarted old machine cannot reach any of
+/// them. Without these probes, it would go undetected and could later displace the member that moved.
 pub(super) async fn watch_vacated_addresses(shared: Arc<Shared>) {
     loop {
         sleep(shared.options.backoff.longest).await;

@@ -13,8 +13,8 @@ use crate::transport::handshake::exchange::{Dialed, Purpose, Timeouts};
 use crate::transport::handshake::{Lane, Local};
 use crate::transport::peer_stream::PeerStream;
 
-/// Opens greetings and streams with a timeout per step, like the transport itself. It tries every IP address of a host
-/// name, and a slow DNS lookup does not use up the time for later steps.
+/// Opens greeting connections and streams with a separate timeout for each step, as the transport does. It tries every IP
+/// address of a host name, and a slow DNS lookup does not use up the time for later steps.
 #[derive(Clone, Copy)]
 #[non_exhaustive]
 pub struct Dialer<'a> {
@@ -24,7 +24,7 @@ pub struct Dialer<'a> {
 }
 
 impl<'a> Dialer<'a> {
-    /// `step` is the timeout for each connection attempt, and separately for the handshake. A DNS lookup gets 30 s.
+    /// `step` is the timeout for each connection attempt, and separately for the handshake. The DNS timeout is 30 s.
     #[must_use]
     pub const fn new(connector: &'a dyn Connector, local: &'a Local, step: Duration) -> Self {
         Self { connector, local, step }

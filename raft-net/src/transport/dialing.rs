@@ -34,7 +34,7 @@ pub(crate) struct Attempt<'a> {
     purpose: Purpose,
     process: Option<Process>,
     timeouts: Timeouts,
-    /// Only one handshake of a lane runs at a time, because a peer closes its connection when it accepts a second one.
+    /// Serializes a lane's handshakes, because a peer closes the existing connection when it accepts a new one.
     handshake: Mutex<()>,
 }
 
@@ -53,7 +53,7 @@ impl<'a> Attempt<'a> {
         Self { process: Some(process), ..self }
     }
 
-    /// Returns the first connection whose handshake succeeds, with its address. `failed` gets each error before that.
+    /// Returns the first connection to complete its handshake, with its address. Calls `failed` for each earlier error.
     pub(crate) async fn any_of<'b>(
         &self,
         addresses: &'b [String],
@@ -81,7 +81,7 @@ impl<'a> Attempt<'a> {
             Lane::Greeting => None,
             _ => Some(self.handshake.lock().await),
         };
-        // The peer may have closed this connection while it waited for a hung handshake at another address.
+        // Reconnect after a long wait for the handshake lock, because the peer may have closed the idle connection.
         if connected_at.elapsed() > HEAD_START {
             stream = connect().await?;
         }
@@ -111,8 +111,8 @@ fn no_address(address: &str) -> ConnectionError {
     ConnectionError::Connect { address: address.to_owned(), source }
 }
 
-/// Starts `count` attempts in order and returns the first success, or `None` if `count` is 0. Retries failed attempts
-/// until all have failed. Then returns the error of the first attempt that connected, or else of the first attempt.
+/// Starts `count` attempts in order and returns the first success, or `None` if `count` is 0. Keeps retrying until each
+/// attempt has failed at least once, then returns the first error, preferring handshake errors to connect errors.
 async fn first_success<T, F: Future<Output = Result<T, ConnectionError>>>(
     count: usize,
     attempt: impl Fn(usize) -> F,

@@ -27,12 +27,12 @@ pub(crate) struct Directory {
     /// handshakes until [`set_cluster`](Self::set_cluster) is called.
     greeted: Option<ClusterId>,
     configuration: Option<Arc<Configuration>>,
-    /// What each currently connected peer has announced. With these addresses, a node can answer a leader that its
-    /// configuration lacks, or lists at an old address.
+    /// The addresses announced by each connected peer. They let this node reply to a leader that is missing from its
+    /// configuration, or listed there with an old address.
     callers: BTreeMap<NodeId, Caller>,
     /// Each member's additional addresses from the configuration.
     further: BTreeMap<NodeId, Vec<String>>,
-    /// The address at which each peer has last answered.
+    /// The address at which each peer last responded.
     reached: BTreeMap<NodeId, String>,
     pub(super) register: PlaceRegistry,
     foreign_caller: Option<ForeignCaller>,
@@ -64,8 +64,8 @@ impl Directory {
         &self.local
     }
 
-    /// The hello of a connection that this node opens. It announces the address in the configuration and the one in
-    /// the node's settings, because either can be outdated.
+    /// Builds the hello for an outgoing connection. It announces both this node's address in the cluster configuration
+    /// and its locally configured address, because either can be outdated.
     pub(crate) fn hello(&self, lane: Lane, receiver: Option<NodeId>) -> Hello {
         let mut hello = self.local.hello(lane, receiver);
         if lane != Lane::Greeting {
@@ -130,7 +130,7 @@ impl Directory {
         self.reached.get(&id)
     }
 
-    /// Records that a peer has answered at this address.
+    /// Records that a peer responded at this address.
     pub(crate) fn reach(&mut self, id: NodeId, address: &str) {
         if self.configured(id).is_some() || self.callers.contains_key(&id) {
             self.reached.insert(id, address.to_owned());
@@ -141,7 +141,7 @@ impl Directory {
         self.foreign_caller.as_ref()
     }
 
-    /// Records a refused caller, if it belongs to another cluster and expects another node here.
+    /// Records a refused peer if it belongs to another cluster and expected a different node at this address.
     pub(crate) fn refuse(&mut self, Hello { opening, body }: &Hello, at: Instant) {
         if let Some(cluster_id) = body.cluster_id.filter(|theirs| Some(*theirs) != self.receiver().cluster_id)
             && let Some(expected) = body.receiver.filter(|expected| *expected != self.local.node_id)
@@ -158,9 +158,9 @@ impl Directory {
             return None;
         }
         let cluster_id = body.cluster_id?;
-        // Older releases send their whole join list, which includes other nodes' addresses.
+        // Use only a single-entry list. Older releases send their whole join list, including other nodes' addresses.
         let further = if let [only] = &body.join[..] { Some(only) } else { None };
-        // A remote node with no configured address announces the same default loopback address as this node.
+        // Ignore this node's own address: a remote node with no configured address announces the same loopback default.
         let further = further.filter(|address| **address != self.local.peer_address);
         let addresses = [&body.peer_address].into_iter().chain(further).cloned().collect();
         if is_trusted || self.callers.get(&opening.node.id).is_none_or(|known| !known.is_trusted) {
@@ -172,7 +172,7 @@ impl Directory {
         }
     }
 
-    /// Forgets what a peer has announced, once the peer has no connection to this node.
+    /// Forgets a peer's announced addresses after its last connection to this node closes.
     pub(crate) fn forget(&mut self, id: NodeId) {
         self.callers.remove(&id);
         if self.configured(id).is_none() {

@@ -13,7 +13,7 @@ use crate::transport::handshake::Refused;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectionError {
-    /// No process answers at the address, or its host name cannot be resolved.
+    /// Nothing is reachable at the address, or its host name cannot be resolved.
     #[error("cannot connect to {address}: {source}")]
     Connect {
         /// The address.
@@ -39,7 +39,7 @@ pub enum ConnectionError {
          which programs connect to this port"
     )]
     TooManyHandshakes {
-        /// Maximum number of connections without a handshake.
+        /// Maximum number of pending handshakes.
         allowed: usize,
     },
     /// The local node has stopped and closed the channel for transport events.
@@ -71,8 +71,8 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Whether the peer closed the connection, or its operating system did because the process has ended. TLS reports
-    /// the latter as `UnexpectedEof`, and as a failure to connect if it happens during the TLS handshake.
+    /// Whether the peer closed the connection or its process exited. With TLS, an exit appears as `UnexpectedEof`, or as
+    /// a connect error if it happens during the TLS handshake.
     pub(crate) fn is_closed_by_peer(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
         match self {
@@ -93,7 +93,7 @@ impl ConnectionError {
         }
     }
 
-    /// Whether the peer's machine answered that no process listens at the address.
+    /// Whether the error is "connection refused", meaning that nothing is listening at the address.
     pub(crate) fn is_refused_connection(&self) -> bool {
         matches!(self, Self::Connect { source, .. } if source.kind() == io::ErrorKind::ConnectionRefused)
     }

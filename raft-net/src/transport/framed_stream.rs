@@ -17,7 +17,7 @@ use crate::transport::error::ConnectionError;
 /// Size of one read, in bytes. One read can return many small frames.
 const READ_BYTES: usize = 64 * 1024;
 
-/// A connection, which one task owns. Dropping the future of an async method loses no data.
+/// A connection owned by a single task. Its async methods are cancel-safe.
 pub(crate) struct FramedStream {
     stream: BoxStream,
     decoder: FrameDecoder,
@@ -46,7 +46,7 @@ impl FramedStream {
     /// Returns the byte stream after a handshake. Fails if the peer has already sent further bytes.
     pub(crate) fn into_stream(self) -> Result<BoxStream, ConnectionError> {
         let early =
-            ConnectionError::Unexpected { found: "byte", expected: "none before the end of the handshake" };
+            ConnectionError::Unexpected { found: "byte", expected: "no data until the handshake finishes" };
         self.inbox.is_empty().then_some(self.stream).ok_or(early)
     }
 
@@ -86,17 +86,17 @@ impl FramedStream {
         Ok(bytes)
     }
 
-    /// Whether the byte stream has accepted everything that was queued.
+    /// Whether all queued data has been written to the underlying stream.
     pub(crate) fn is_flushed(&self) -> bool {
         !self.outbox.has_remaining()
     }
 
-    /// The bytes that the byte stream has accepted, including the preamble.
+    /// Total bytes written to the underlying stream, including the preamble.
     pub(crate) const fn bytes_sent(&self) -> u64 {
         self.bytes_sent
     }
 
-    /// The bytes that have arrived, including the preamble.
+    /// Total bytes received, including the preamble.
     pub(crate) fn bytes_received(&self) -> u64 {
         self.decoder.offset() + self.inbox.len() as u64
     }
@@ -124,7 +124,7 @@ impl FramedStream {
         self.read_frame(Some(self.stall_timeout)).await
     }
 
-    /// The number of bytes that have arrived, but were not returned in a frame yet.
+    /// The number of bytes received but not yet returned in a frame.
     pub(crate) fn buffered(&self) -> usize {
         self.inbox.len()
     }
@@ -147,7 +147,7 @@ impl FramedStream {
 
     /// Waits until the connection ends. The peer must not send anything on it. Cancel-safe.
     pub(crate) async fn ended(&mut self) -> ConnectionError {
-        let unexpected = ConnectionError::Unexpected { found: "byte", expected: "none on this lane" };
+        let unexpected = ConnectionError::Unexpected { found: "byte", expected: "no data on this lane" };
         if !self.inbox.is_empty() {
             return unexpected;
         }

@@ -18,12 +18,12 @@ use crate::transport::keepalive::{KeepaliveMonitor, KeepaliveSender};
 use crate::transport::options::Options;
 use crate::transport::pending_handshakes::PendingHandshakes;
 
-/// The answer to a greeting, and the connection on which it arrived. The connection stays open.
+/// The response to a greeting, along with its connection, which stays open.
 ///
-/// The node that has answered closes the connection when it joins a cluster or stops. So the answer stays up
-/// to date while the connection is open. Dropping this value closes the connection.
+/// The responding node closes the connection when it joins a cluster or stops, so the response is current as long as the
+/// connection is open. Dropping this value closes the connection.
 pub struct Greeting {
-    /// The identity and addresses of the node that has answered.
+    /// The responding node's identity and addresses.
     pub hello: Hello,
     /// Why the other node would refuse messages from this one. `None` if the other node would accept the
     /// messages, or if neither node has a cluster yet.

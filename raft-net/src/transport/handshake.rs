@@ -5,12 +5,12 @@
 //! head  opening | body in postcard format
 //! opening = oldest protocol u16 | newest protocol u16 | node id u64 | name length u16 | name
 //! ```
-//! The layout of the opening is the same in every protocol version. Its numbers are little-endian. So if two
-//! nodes have no common version, the error can still name both nodes. The layout of the body depends on the
-//! protocol version. A greeting with the byte 1 after its body asks for an application stream.
-//! A transport always sends that byte, as 0 or 1, and then a random number that identifies its process. That number
-//! also follows the body of its welcome. Older releases ignore it. The last byte of a hello or a welcome states the
-//! [minor version](crate::PeerStream::minor_version). [`Hello::encode`] and [`Answer::encode`] omit it, which means 0.
+//! The opening is little-endian and has the same layout in every protocol version, so a version mismatch error can still
+//! name both nodes. The body's layout depends on the version. Up to three fields follow the body. First, a hello has a
+//! purpose byte: 1 to request an application stream on the greeting lane, otherwise 0. Next, a running transport adds a
+//! random process id to both hellos and welcomes; older releases ignore it. The last byte is the [minor
+//! version](crate::PeerStream::minor_version). [`Hello::encode`] and [`Answer::encode`] omit that byte, which implies
+//! minor version 0.
 //!
 //! The *caller*, which opened the connection, sends a [`Hello`]. The receiver replies with an [`Answer`],
 //! which contains the receiver's own hello or a [`Refusal`]. The module `rules` decides whether the receiver
@@ -33,8 +33,8 @@ use serde::{Deserialize, Serialize};
 use crate::frame::{FrameLimits, TooLong, WriteBuffer};
 use crate::transport::codec::CodecError;
 
-/// The versions of the peer protocol that this program supports. Version 2 adds the streams of
-/// [`open_stream`](crate::open_stream). Version 3 adds the notes of members to configurations.
+/// The supported peer protocol versions. Version 2 adds application streams ([`open_stream`](crate::open_stream)).
+/// Version 3 adds member notes to configurations.
 pub const PROTOCOL: ProtocolRange = ProtocolRange { oldest: 1, newest: 3 };
 
 /// The first version of the peer protocol with application streams.
@@ -124,7 +124,7 @@ pub struct Opening {
     pub node: NodeLabel,
 }
 
-/// The identity of a node, as the first message on a connection.
+/// The first message on a connection, which identifies the sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// The part that is the same in every protocol version.
@@ -148,10 +148,9 @@ pub struct HelloBody {
     pub peer_address: String,
     /// `host:port` at which clients reach the sender.
     pub client_address: String,
-    /// The peer addresses at which the sender looks for its cluster, as set by the operator. If the list
-    /// includes the sender's own address, the list names the initial members of a new cluster. Otherwise, the
-    /// list names members of the cluster that the sender should join. On Raft lanes, the list is empty, or has
-    /// a second address of the sender instead.
+    /// The operator-supplied peer addresses at which the sender looks for its cluster. A list that includes the sender's
+    /// own address names the initial members of a new cluster. Any other list names members of an existing cluster to
+    /// join. On Raft lanes, this field is instead empty or holds the sender's alternate address.
     pub join: Vec<String>,
 }
 
@@ -192,8 +191,8 @@ pub struct Local {
     pub client_address: String,
     /// The node's cluster, or `None` if it belongs to no cluster yet.
     pub cluster_id: Option<ClusterId>,
-    /// Peer addresses that the operator has listed, see [`HelloBody::join`]. The transport also looks there for
-    /// members that have moved.
+    /// Operator-supplied peer addresses; see [`HelloBody::join`]. The transport also probes them to find members that
+    /// have moved.
     pub join: Vec<String>,
 }
 
@@ -204,7 +203,7 @@ impl Local {
         NodeLabel { id: self.node_id, name: self.name.clone() }
     }
 
-    /// The [`Opening`] with which every hello and answer of this node starts.
+    /// The [`Opening`] that starts each of this node's handshake messages.
     #[must_use]
     pub fn opening(&self) -> Opening {
         Opening { protocol: PROTOCOL, node: self.label() }
@@ -257,7 +256,7 @@ fn encode(opening: &Opening, body: &impl Serialize, out: &mut WriteBuffer) -> Re
 /// Decodes the body of a hello or of an answer: the bytes after the opening.
 ///
 /// # Errors
-/// [`CodecError::Header`] if the body does not belong to this protocol version.
+/// [`CodecError::Header`] if the body is invalid for this protocol version.
 pub fn decode_body<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CodecError> {
     postcard::from_bytes(bytes).map_err(unreadable)
 }

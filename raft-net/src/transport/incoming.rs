@@ -32,8 +32,7 @@ use crate::transport::pending_handshakes::{PendingHandshake, PendingHandshakes};
 use crate::transport::shared::{IncomingConnection, Shared, greetings_of};
 use crate::transport::snapshot_transfer::receive_snapshot;
 
-/// Pause after the operating system has failed to accept a connection, for example because of too many open
-/// files.
+/// Delay before retrying a failed `accept`, for example after "too many open files".
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections until the future is dropped. Dropping the future also closes all accepted connections.
@@ -144,7 +143,7 @@ async fn read_messages(
 fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     shared.statistics.callers_refused.add(1);
     let subject = match error {
-        // The listener has refused a certificate, and has logged that.
+        // The listener rejected a certificate and has already logged it.
         ConnectionError::Io(error) if error.kind() == io::ErrorKind::PermissionDenied => return,
         // A load balancer or a TCP probe closes its connection without a handshake.
         ConnectionError::Closed | ConnectionError::Io(_) if error.is_closed_by_peer() => {
@@ -160,8 +159,7 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
     }
 }
 
-/// Logs that this node has exchanged identities with a peer whose Raft messages it would refuse. Does not
-/// repeat the warning.
+/// Warns once about a greeting from a peer whose Raft messages this node would refuse.
 fn log_objection(shared: &Shared, remote: &str, objection: &Refused) {
     match shared.is_new(&greetings_of(objection.sender.id), objection.to_string()) {
         true => {

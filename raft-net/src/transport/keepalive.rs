@@ -1,10 +1,10 @@
-//! Detects a dead connection end to end. Socket options cannot, because they see only the nearest proxy, and an
-//! application's own connector may set none.
+//! Detects dead connections end to end. TCP keepalive is not enough: it reaches only the nearest proxy, and a custom
+//! connector may not enable it.
 //!
-//! The side that accepted a control, append or greeting connection sends a [`Keepalive`] every second, which also
-//! keeps the flow in the table of a NAT. The caller closes the connection if the keepalives stop, or if they show that
-//! its own bytes have stopped arriving. Neither proves that the peer's process has ended, so the caller only reconnects.
-//! Snapshot transfers have their own keepalive.
+//! The accepting side of a control, append or greeting connection sends a [`Keepalive`] every second, which also keeps
+//! NAT mappings alive. The connecting side closes the connection if the keepalives stop, or if they show that its data is
+//! no longer arriving. Neither proves that the peer's process has exited, so it simply reconnects. Snapshot transfers
+//! have their own keepalive.
 
 use std::future::pending;
 use std::pin::{Pin, pin};
@@ -23,7 +23,7 @@ const HAS_KEEPALIVES: u8 = 1;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// On a congested link with a 2 s queue, the retransmission of one lost segment leaves a gap of up to 7 s.
+/// Minimum keepalive timeout. With 2 s of queueing delay, retransmitting a lost segment can stall a link for up to 7 s.
 const MIN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The head of a keepalive frame.
@@ -31,7 +31,7 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(8);
 struct Keepalive {
     /// The bytes received on this connection, including those of an incomplete frame.
     received: u64,
-    /// Whether the receiver has stopped reading until its node takes the last message.
+    /// Whether the receiver has paused reading because its event channel is full.
     is_busy: bool,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct KeepaliveSender {
 }
 
 impl KeepaliveSender {
-    /// Connections with the same `epoch` send together, so an idle node wakes once for all of them.
+    /// Connections with the same `epoch` send keepalives simultaneously, so an idle node wakes only once per interval.
     pub(crate) fn new(stream: FramedStream, minor_version: u8, epoch: Instant) -> Self {
         let mut ticks = interval_at(epoch, INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -63,7 +63,7 @@ impl KeepaliveSender {
         }
     }
 
-    /// Waits for the end of a connection on which the caller must send nothing.
+    /// Waits for the connection to close. Any data from the peer is an error.
     pub(crate) async fn ended(&mut self) -> ConnectionError {
         loop {
             tokio::select! {
@@ -74,7 +74,7 @@ impl KeepaliveSender {
         }
     }
 
-    /// Waits for `work` without reading.
+    /// Awaits `work` while sending keepalives, without reading from the connection.
     pub(crate) async fn while_busy<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
@@ -86,7 +86,7 @@ impl KeepaliveSender {
         }
     }
 
-    /// Ignores a failed write, because the next read reports the failure after the messages that have already arrived.
+    /// Sends a keepalive. Write errors are ignored: the read path reports them once buffered messages are delivered.
     async fn send(&mut self, is_busy: bool) {
         if self.stream.is_flushed() {
             let keepalive = Keepalive { received: self.stream.bytes_received(), is_busy };
@@ -112,7 +112,7 @@ pub(crate) struct KeepaliveMonitor {
     timeout: Duration,
     /// The bytes that the peer has reported as received.
     acknowledged: u64,
-    /// For how long the peer has been waiting for bytes that this node has sent, counted in keepalives.
+    /// How long the peer has made no progress receiving outstanding data, measured by counting keepalives.
     stalled_for: Duration,
     /// How long the peer will have been silent when `timer` next fires. Counting timer steps instead of clock time lets a
     /// process that was suspended read pending keepalives before it times out.
@@ -121,7 +121,7 @@ pub(crate) struct KeepaliveMonitor {
 }
 
 impl KeepaliveMonitor {
-    /// Long enough that the timer of a healthy connection never expires.
+    /// The first timer interval after a keepalive. Long enough that the timer never fires on a healthy connection.
     const FIRST_STEP: Duration = Duration::from_secs(3);
 
     pub(crate) fn new(minor_version: u8, stall_timeout: Duration) -> Self {

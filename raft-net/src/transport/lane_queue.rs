@@ -1,8 +1,7 @@
 //! The bounded queue of messages for one outgoing connection.
 //!
-//! Invariant (lane-bound): queued messages and messages being written together stay within [`LaneBounds`].
-//! The only exception is an empty queue, which also accepts a message that is longer than the byte limit.
-//! Otherwise, such a message could never be sent.
+//! Invariant (lane-bound): the total of queued and in-flight messages stays within [`LaneBounds`]. The only exception is
+//! that an empty queue accepts a message larger than the byte limit, which could otherwise never be sent.
 
 use std::mem;
 use std::sync::{Mutex, MutexGuard};
@@ -59,10 +58,10 @@ impl LaneQueue {
         Self { bounds, state, filled: Notify::new() }
     }
 
-    /// Appends a message.
     pub(crate) fn push(&self, message: Message) -> Result<(), Rejected> {
         let mut state = self.state();
-        // A node repeats its request for a repair on a timer, also while the response is still on a slow link.
+        // Drop duplicate repair responses. The peer retries on a timer, even while a response is in transit on a slow
+        // link.
         let repair = match &message {
             Message::RepairResponse(response) => response.blocks.last().map(Block::last_id),
             _ => None,
@@ -104,8 +103,8 @@ impl LaneQueue {
         true
     }
 
-    /// Frees the space of the messages that [`take`](Self::take) returned last. Call this when the kernel has
-    /// accepted these messages.
+    /// Releases the capacity used by the last batch from [`take`](Self::take). Call this once the batch is written to the
+    /// socket.
     pub(crate) fn written(&self) {
         self.state().writing = Load::default();
     }

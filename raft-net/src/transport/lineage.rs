@@ -43,7 +43,7 @@ pub struct Lineage {
     address: String,
     own: Descent,
     has_stopped: bool,
-    /// The last known run of each member whose copy was caught.
+    /// The last known run of each member that has a detected clone.
     originals: BTreeMap<NodeId, Run>,
 }
 
@@ -73,7 +73,7 @@ impl Lineage {
         self.own.continues_parent = true;
     }
 
-    /// `None` forgets the member, for example because its process sent no ancestry.
+    /// Records the member's last known run. `None` clears it, for example if the member sent no ancestry.
     pub(super) fn record_original(&mut self, member: NodeId, run: Option<Run>) {
         match run {
             Some(run) => self.originals.insert(member, run),

@@ -48,9 +48,9 @@ use crate::transport::statistics::PeerStatistics;
 /// them.
 const PROMPT_DIALS: u32 = 3;
 
-/// Pause before each quick attempt to reconnect. A peer that closes this connection usually also closes the
-/// connections that it opened to this node. This node drops the link to a peer that has no such connection
-/// left and is not in the configuration. The pause gives the node time to drop the link before it reconnects.
+/// Delay before each quick reconnect. A peer that closes this connection usually closes its own outgoing connections too.
+/// If it is not in the configuration, this node then drops the link. The delay lets that happen before the link
+/// reconnects.
 const PROMPT_PAUSE: Duration = Duration::from_millis(2);
 
 /// The sending end of a link. Dropping it closes the connection.
@@ -70,7 +70,7 @@ struct Signals {
 }
 
 impl Link {
-    /// Starts to connect to `peer`.
+    /// Starts connecting to `peer`.
     pub(crate) fn spawn(shared: &Arc<Shared>, peer: NodeId, lane: Lane, rng: Rng) -> Self {
         let bounds = match lane {
             Lane::Append => shared.options.append,
@@ -96,8 +96,7 @@ impl Link {
         }
     }
 
-    /// Shortens the current or next pause between two attempts to connect, because the peer has connected to
-    /// this node, or has a new address.
+    /// Shortens the current or next reconnect delay. Called when the peer connects to this node or has a new address.
     pub(crate) fn retry_soon(&self) {
         self.signals.peer_is_up.notify_one();
     }
@@ -235,9 +234,8 @@ impl Outgoing {
         }
     }
 
-    /// Reports the end of a connection or a failed attempt. The node gets `Unreachable` if the queue was
-    /// still open, or if only the append lane fails, which heartbeats cannot reveal. The error is logged if it differs
-    /// from the last one.
+    /// Handles a closed connection or a failed attempt. Reports `Unreachable` if the queue was still open, or if only the
+    /// append lane is failing, since heartbeats would not detect that. Logs the error unless it repeats the previous one.
     async fn disconnected(&mut self, error: &ConnectionError) {
         let closed = self.queue.close();
         let dropped = closed.unwrap_or(0);

@@ -81,8 +81,8 @@ pub struct NetTransport {
 }
 
 impl NetTransport {
-    /// Starts to accept connections on `listener`, and answers [greetings](crate::greet) at once. Connects to
-    /// the members when the cluster and a configuration are known.
+    /// Starts accepting connections on `listener`, and serves [greetings](crate::greet) immediately. Connects to the
+    /// members once the cluster id and a configuration are set.
     ///
     /// # Panics
     /// If it is called outside a tokio runtime.
@@ -97,7 +97,7 @@ impl NetTransport {
         Self::start_with(local, options, ExtraOptions::default(), connector, listener, events)
     }
 
-    /// Like [`start`](Self::start), with further options.
+    /// Like [`start`](Self::start), with additional options.
     ///
     /// # Panics
     /// If it is called outside a tokio runtime.
@@ -118,19 +118,19 @@ impl NetTransport {
         Self { shared, _tasks: [accepting, searching, watching, presenting] }
     }
 
-    /// Returns a handle with which the application reaches the peers by their ids.
+    /// Returns a handle that lets the application reach peers by node id.
     #[must_use]
     pub fn peers(&self) -> Peers {
         Peers::of(&self.shared)
     }
 
-    /// Counters of this transport.
+    /// This transport's counters.
     #[must_use]
     pub fn statistics(&self) -> Arc<Statistics> {
         Arc::clone(&self.shared.statistics)
     }
 
-    /// Counters of this transport for each peer.
+    /// This transport's per-peer counters.
     #[must_use]
     pub fn statistics_by_peer(&self) -> StatisticsByPeer {
         self.shared.peers.clone()

@@ -1,4 +1,4 @@
-//! Options of a transport. The defaults suit a local network.
+//! Transport options. The defaults suit a local network.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -29,18 +29,18 @@ pub struct Options {
     pub control: LaneBounds,
     /// Limits of each peer's queue for AppendEntries.
     pub append: LaneBounds,
-    /// Timeout for connecting to one address, and again for the handshake. A DNS lookup can take 30 s.
+    /// Timeout for connecting to one address, and separately for the handshake. The DNS timeout is 30 s.
     pub handshake_timeout: Duration,
-    /// A connection fails after this time without progress in a write or a snapshot transfer. After a
-    /// snapshot transfer is interrupted, the sender also tries to reconnect for this long. A connection on which the
-    /// peer's keepalives stop fails after half of this time, but no sooner than after 8 s.
+    /// How long a write or snapshot transfer may stall before the connection fails. This is also how long the sender
+    /// tries to reconnect after an interrupted snapshot transfer. The keepalive timeout is half this value, with a
+    /// minimum of 8 s.
     pub stall_timeout: Duration,
-    /// Pauses between attempts to connect.
+    /// Delays between connection attempts.
     pub backoff: BackoffBounds,
     /// Seed for the jitter of `backoff`. The transport combines the seed with the node's id.
     pub jitter_seed: u64,
-    /// Maximum number of snapshot chunks that a sender may have in flight to this node. This number bounds
-    /// the memory that receiving a snapshot needs, and the data that a transfer moves in one round trip.
+    /// Maximum number of snapshot chunks that a sender may have in flight to this node. This bounds both the receiver's
+    /// memory use and the data transferred per round trip.
     pub snapshot_window: u32,
     /// Maximum number of incoming connections. Further connections wait in the backlog of the operating
     /// system. The value must be at least `max_pending_handshakes` plus four for each peer (one per kind of
@@ -74,15 +74,15 @@ impl Options {
     }
 }
 
-/// Further options of a [`NetTransport`](crate::NetTransport). Unlike [`Options`], this type can get new
-/// fields: start with the default, and set the fields that you need.
+/// Additional options for a [`NetTransport`](crate::NetTransport). Unlike [`Options`], this type may gain fields, so
+/// start from the default and set the fields that you need.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ExtraOptions {
     /// The oldest version of the peer protocol that the node accepts, at most [`PROTOCOL`]`.newest`.
     pub oldest_protocol: u16,
-    /// Gets the streams that other nodes open with [`open_stream`](crate::open_stream). The transport closes a
-    /// stream if this is `None`, or if the channel is full.
+    /// Receives the streams that other nodes open with [`open_stream`](crate::open_stream). The transport closes a stream
+    /// if this is `None` or the channel is full.
     pub streams: Option<mpsc::Sender<PeerStream>>,
     /// Whether a member needs a valid certificate to announce an address that is not in the configuration. Set this if
     /// the connector uses TLS, but the listener does not require client certificates.
@@ -92,10 +92,11 @@ pub struct ExtraOptions {
     /// The clone detection state. The transport reads the initial value from this channel and publishes every change.
     /// Persist the value, so that cloned members stay refused after a restart.
     pub places: Option<watch::Sender<Places>>,
-    /// Works like [`places`](Self::places). Store the value in the data directory, and
-    /// [record each clean shutdown](Lineage::record_stop), so that a member can move to the address of a caught copy.
+    /// The data directory's ancestry, read and published like [`places`](Self::places). Store it in the data directory
+    /// and [record each clean shutdown](Lineage::record_stop), so that a member can move to an address where its clone
+    /// was detected.
     pub lineage: Option<watch::Sender<Lineage>>,
-    /// Returns further addresses of a member, for example from its note. The transport tries them after the recorded one.
+    /// Returns a member's additional addresses, for example from its note. They are tried after its configured address.
     pub further_addresses: fn(&Configuration, NodeId) -> Vec<String>,
 }
 

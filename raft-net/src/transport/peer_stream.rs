@@ -8,10 +8,10 @@ use crate::transport::error::ConnectionError;
 use crate::transport::handshake::exchange::Dialed;
 use crate::transport::handshake::{HAS_STREAMS, Hello};
 
-/// A byte stream to the application of another node. The node that has opened the stream sends first.
+/// A byte stream to the application on another node. The node that opened the stream sends first.
 ///
-/// As with a [greeting](crate::greet), the other node can belong to any cluster. Check that before you trust it.
-/// The stream carries only the application's bytes, so the application's protocol needs its own checksums and pings.
+/// As with a [greeting](crate::greet), the other node may belong to any cluster, so check its cluster id before trusting
+/// it. The stream carries raw bytes, so the application's protocol needs its own checksums and pings.
 #[non_exhaustive]
 pub struct PeerStream {
     /// The identity and the addresses of the other node.

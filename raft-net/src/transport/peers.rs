@@ -13,8 +13,8 @@ use crate::transport::peer_stream::PeerStream;
 use crate::transport::places::RefusedCopy;
 use crate::transport::shared::Shared;
 
-/// Reaches the peers of a [`NetTransport`](crate::NetTransport) by their ids, at the addresses that its Raft
-/// messages use. The default belongs to no transport, and knows no peer.
+/// A handle for reaching a [`NetTransport`](crate::NetTransport)'s peers by node id, at the addresses used for Raft
+/// messages. The `Default` value is not attached to a transport and has no peers.
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Peers(Weak<Shared>);
@@ -23,11 +23,11 @@ pub struct Peers(Weak<Shared>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ForeignCaller {
-    /// The node that has connected.
+    /// The node that connected.
     pub caller: NodeLabel,
     /// Its cluster.
     pub cluster_id: ClusterId,
-    /// The node that it has expected.
+    /// The node that it expected to reach.
     pub expected: NodeId,
     /// The time of its last attempt.
     pub at: Instant,
@@ -42,13 +42,13 @@ impl Peers {
     /// for streams.
     ///
     /// # Errors
-    /// [`ConnectionError`]: the peer answers at none of its known addresses, or the transport has stopped.
+    /// [`ConnectionError`]: the peer is unreachable at all of its known addresses, or the transport has stopped.
     pub async fn open_stream(&self, peer: NodeId) -> Result<Option<PeerStream>, ConnectionError> {
         let shared = self.0.upgrade().ok_or(ConnectionError::NodeStopped)?;
         PeerStream::of(shared.dial(peer, Lane::Greeting, Purpose::Stream).await?.1)
     }
 
-    /// Whether the transport has a connection on which it sends to this peer.
+    /// Whether the transport has an outgoing connection to this peer.
     #[must_use]
     pub fn is_connected(&self, peer: NodeId) -> bool {
         self.0.upgrade().is_some_and(|shared| shared.state().is_connected(peer))
@@ -66,8 +66,8 @@ impl Peers {
         self.0.upgrade().map_or_else(Vec::new, |shared| shared.state().refused_copies())
     }
 
-    /// Admits a member at its address in the configuration, even if a copy was caught there. A configuration that
-    /// changes the address has the same effect.
+    /// Accepts a member at its configured address, even if a clone was detected there. Changing the address in the
+    /// configuration has the same effect.
     pub fn admit_recorded_address(&self, peer: NodeId) {
         let Some(shared) = self.0.upgrade() else { return };
         let mut state = shared.state();

@@ -54,7 +54,7 @@ impl PendingHandshakes {
 }
 
 impl PendingHandshake {
-    /// Runs the handshake to its end. Returns `None` if a newer one cancels it first.
+    /// Runs the handshake to completion. Returns `None` if a newer connection evicts it first.
     pub(crate) async fn run<F: Future>(&mut self, handshake: F) -> Option<F::Output> {
         self.cancel.run_until_cancelled(handshake).await
     }

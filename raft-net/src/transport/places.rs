@@ -6,8 +6,8 @@
 //! different process of that member responds, the newcomer is a *copy* and is refused; otherwise the member has moved. A
 //! copy that keeps connecting is *caught*: its address is remembered.
 //!
-//! Invariant (caught stays caught): that address stays refused until an operator records it for the member, or the
-//! member's current data directory moves there (see `lineage`). Otherwise the copy would take over when the original
+//! Invariant (caught stays caught): a caught copy's address stays blocked until an operator assigns it to the member, or
+//! the member's current data directory moves there (see `lineage`). Otherwise the copy would take over when the original
 //! restarts.
 //!
 //! Invariant (fenced): a caught node talks only to the members that caught it, until one of them admits it. Otherwise it
@@ -25,15 +25,15 @@ use crate::transport::handshake::Refusal;
 use crate::transport::handshake::exchange::Incarnation;
 use crate::transport::lineage::{Descent, Lineage};
 
-/// A process is caught if it is refused again this long after its first refusal. A single hello proves nothing, because
+/// How long a refused process must keep connecting before it is considered caught. A single hello proves nothing, because
 /// it may be a delayed message from a process that just exited.
 const CAUGHT_AFTER: Duration = Duration::from_millis(500);
 
 /// The maximum number of copy addresses remembered per member. The oldest is evicted first.
 const MAX_COPIES: usize = 16;
 
-/// What a transport has learned about members that have moved, and about copies of members. An application stores this
-/// value between restarts, see [`ExtraOptions::places`](crate::ExtraOptions::places).
+/// Clone detection state: which members have moved, and where clones were detected. Persist this value across restarts;
+/// see [`ExtraOptions::places`](crate::ExtraOptions::places).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Places(BTreeMap<NodeId, Place>);
@@ -43,23 +43,23 @@ pub struct Places(BTreeMap<NodeId, Place>);
 struct Place {
     /// The address in the configuration.
     recorded: String,
-    /// The address at which the member has last answered, or else the first recorded one.
+    /// The address at which the member last responded. Initially the recorded address.
     current: String,
-    /// Whether `recorded` is newer than `current`. The member can then still move there.
+    /// Whether `recorded` was set more recently than `current`, so the member may still be about to move there.
     expects_move: bool,
     copies: Vec<String>,
-    /// If the member has caught this node as a copy: the address that it knows for the original.
+    /// Set if this member identified the local node as a copy. Holds the original's address, as the member reported it.
     own_original: Option<String>,
 }
 
 impl Place {
-    /// Whether this value adds nothing to the configuration.
+    /// Whether this value can be derived from the configuration alone.
     fn is_plain(&self) -> bool {
         self.current == self.recorded && self.copies.is_empty() && self.own_original.is_none()
     }
 }
 
-/// A process that has the id of a member, while that member runs elsewhere or has run elsewhere.
+/// A refused clone: a process that uses the id of a member that is, or was, running at another address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RefusedCopy {
@@ -79,11 +79,11 @@ pub(super) struct Claim {
     pub(super) member: NodeId,
     pub(super) incarnation: Incarnation,
     pub(super) descent: Option<Descent>,
-    /// The address that a caller announces, or the one that this node has dialled.
+    /// The announced address for an incoming connection, or the dialed address for an outgoing one.
     pub(super) address: String,
 }
 
-/// The process of a member that answers at its place.
+/// The process that responded to a probe of a member's last known address.
 #[derive(Clone, Debug)]
 pub(super) struct Holder {
     pub(super) incarnation: Option<Incarnation>,
@@ -109,13 +109,13 @@ struct Suspect {
 #[derive(Debug, Default)]
 struct Member {
     place: Place,
-    /// The process that last responded at the place, and its resolved address.
+    /// The process that last responded at `place.current`, and its resolved address.
     serving: Option<(Incarnation, String)>,
     /// The last refused process at each address.
     suspects: Vec<Suspect>,
 }
 
-/// The places of all members.
+/// Clone detection state for all members.
 #[derive(Debug)]
 pub(crate) struct PlaceRegistry {
     members: BTreeMap<NodeId, Member>,
@@ -136,7 +136,7 @@ impl PlaceRegistry {
         self.lineage.own()
     }
 
-    /// Omits places that follow from the configuration, so the result is empty in most clusters.
+    /// The state to persist. Omits entries that can be derived from the configuration, so it is usually empty.
     pub(super) fn places(&self) -> Places {
         let all = self.members.iter().map(|(id, member)| (*id, member.place.clone()));
         Places(all.filter(|(_, place)| !place.is_plain()).collect())
@@ -165,20 +165,20 @@ impl PlaceRegistry {
         suspects.retain(|suspect| suspect.claim.address != place.recorded);
     }
 
-    /// The place of a member, unless it is the recorded address.
+    /// The member's last known address, if it differs from the recorded address.
     pub(super) fn unrecorded(&self, id: NodeId) -> Option<&String> {
         let place = &self.members.get(&id)?.place;
         (place.current != place.recorded).then_some(&place.current)
     }
 
-    /// The recorded addresses from which members have moved away. Their old machines can start again.
+    /// The recorded addresses that members have moved away from, where an old machine could still restart.
     pub(super) fn vacated_addresses(&self) -> Vec<(NodeId, String)> {
         let places = self.members.iter().map(|(id, member)| (*id, &member.place));
         let left = places.filter(|(_, place)| place.current != place.recorded && !place.expects_move);
         left.map(|(id, place)| (id, place.recorded.clone())).collect()
     }
 
-    /// Records that a process has answered at `address`, and has passed the check.
+    /// Records that a process responded at `address` and passed the clone check.
     pub(super) fn reach(&mut self, id: NodeId, address: &str, serving: Option<(Incarnation, String)>) {
         let Some(member) = self.members.get_mut(&id) else { return };
         if member.place.current != address {
@@ -190,14 +190,14 @@ impl PlaceRegistry {
         member.serving = serving;
     }
 
-    /// Records which run of a member answers at its place. That matters only while the member has copies.
+    /// Records the member's current run, which is tracked only while the member has known copies.
     pub(super) fn record_run(&mut self, id: NodeId, descent: Option<Descent>) {
         let has_copies = self.members.get(&id).is_some_and(|member| !member.place.copies.is_empty());
         self.lineage.record_original(id, if has_copies { descent.map(|stated| stated.run) } else { None });
     }
 
-    /// Records that the process at `address` caught this node, and returns whether that is new. Only the process at the
-    /// member's place is believed, because to a copy, the originals look like copies.
+    /// Records that member `by` identified this node as a copy, and returns `true` the first time. The report is trusted
+    /// only if it comes from that member's last known address, because a copy would report the originals as copies.
     pub(super) fn fence(&mut self, by: NodeId, address: &str, original: &str) -> bool {
         match self.members.get_mut(&by) {
             Some(Member { place, .. }) if place.current == address => {
@@ -207,14 +207,14 @@ impl PlaceRegistry {
         }
     }
 
-    /// Records that a member has admitted this node. Returns whether that ends the fence.
+    /// Records that a member accepted this node. Returns whether that lifted the fence.
     pub(super) fn unfence(&mut self, by: NodeId) -> bool {
         let ends = self.has_caught_this_node(by);
         if ends {
             for member in self.members.values_mut() {
                 member.place.own_original = None;
             }
-            // Members that were away during the admission learn of it from the next handshake.
+            // Update the lineage, so that members that were offline also accept this node at their next handshake.
             self.lineage.succeed_parent();
         }
         ends
@@ -225,12 +225,12 @@ impl PlaceRegistry {
         self.members.values().find_map(|member| member.place.own_original.as_ref())
     }
 
-    /// Enforces invariant `fenced`.
+    /// Whether this node may communicate with `peer`. Enforces invariant `fenced`.
     pub(super) fn talks_to(&self, peer: NodeId) -> bool {
         self.own_original().is_none() || self.has_caught_this_node(peer)
     }
 
-    /// The members from which this node is fenced, with their places.
+    /// If this node is fenced, the members that have not detected it yet, with their last known addresses.
     pub(super) fn unaware_members(&self) -> Vec<(NodeId, String)> {
         let unaware = self.members.iter().filter(|(id, _)| !self.talks_to(**id));
         unaware.map(|(id, member)| (*id, member.place.current.clone())).collect()
@@ -240,7 +240,8 @@ impl PlaceRegistry {
         self.members.get(&peer).is_some_and(|member| member.place.own_original.is_some())
     }
 
-    /// Returns `None` if the claim needs no check. `connected` is the process from which this node has connections.
+    /// Returns where to probe, or `None` if the claim needs no check. `connected` is the member's currently connected
+    /// process.
     pub(super) fn probe(&self, claim: &Claim, connected: Option<Incarnation>) -> Option<Probe> {
         let Member { place, serving, .. } = self.members.get(&claim.member)?;
         let is_serving = serving.as_ref().is_some_and(|(incarnation, _)| *incarnation == claim.incarnation);
@@ -255,7 +256,7 @@ impl PlaceRegistry {
         Some(Probe { address: place.current.clone(), resolved })
     }
 
-    /// Decides a claim. `holder` is the result of its [`probe`](Self::probe).
+    /// Accepts or refuses a claim. `holder` is the process that responded to the [`probe`](Self::probe), if any.
     pub(super) fn judge(
         &mut self,
         claim: Claim,
@@ -279,7 +280,7 @@ impl PlaceRegistry {
         let is_caught = member.suspect(claim, now) >= CAUGHT_AFTER;
         let place = &mut member.place;
         let is_expected = place.expects_move && address == place.recorded;
-        // A clone can announce the address of its original, which must stay usable.
+        // Never block the original's own address, which a clone may also announce.
         let is_shared =
             address == place.current || holder.as_ref().is_some_and(|holder| holder.address == address);
         if is_caught && !is_expected && !is_shared && !place.copies.contains(&address) {

@@ -1,6 +1,6 @@
 //! Rediscovers members that are unreachable at all of their known addresses.
 //!
-//! The join list ([`Local::join`](crate::Local::join)) has addresses but no node ids, so this module greets each address
+//! The join list ([`Local::join`](crate::Local::join)) has addresses but no node ids, so this module probes each address
 //! to learn which node runs there. Members can thus find each other without a leader, even if all have moved.
 
 use std::sync::Arc;

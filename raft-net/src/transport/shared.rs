@@ -68,7 +68,7 @@ pub(crate) struct State {
 
 /// The outgoing connections to one peer.
 struct PeerLinks {
-    /// The addresses of the peer when they were last compared with the directory.
+    /// The peer's addresses as last read from the directory, used to detect new ones.
     addresses: Vec<String>,
     control: Link,
     append: Link,
@@ -157,8 +157,8 @@ impl Shared {
         Hello { opening: self.opening(), ..hello }
     }
 
-    /// Opens a connection to a peer, at any of its addresses. Also returns that address. Starts again if the peer
-    /// gets a new address, because the lookup of an old one can hang.
+    /// Connects to a peer at any of its addresses, and also returns the address used. Starts over if a new address is
+    /// learned, because the DNS lookup for an old one can hang.
     pub(crate) async fn dial(
         self: &Arc<Self>,
         peer: NodeId,
@@ -274,13 +274,13 @@ impl Shared {
         has_certificate: bool,
     ) -> Result<Welcome<Option<IncomingConnection>>, Refusal> {
         let body = &call.hello.body;
-        // A greeting or a stream that names no receiver is for any node.
+        // Skip the identity checks for greetings, and for streams that do not name a receiver.
         if body.lane == Lane::Greeting && (call.purpose == Purpose::Lane || body.receiver.is_none()) {
             return Ok(self.welcome(&mut self.state(), &call, has_certificate));
         }
         self.state().check_ids(&call.hello)?;
         self.check_caller(&call).await?;
-        // The node can have joined a cluster during that check.
+        // Check the ids again, because this node may have joined a cluster during the clone check.
         let mut state = self.state();
         state.check_ids(&call.hello)?;
         state.check_fence(&call)?;
@@ -376,8 +376,8 @@ impl Shared {
         self.connect_peers(&mut state);
     }
 
-    /// Opens and closes outgoing connections, so that there is one for each known peer and lane. A connection that works
-    /// stays, even if the configuration gives its peer another address.
+    /// Opens and closes outgoing connections, so that there is one for each known peer and lane. A working connection is
+    /// kept even if the peer's configured address changes.
     pub(super) fn connect_peers(self: &Arc<Self>, state: &mut State) {
         if state.shut_down {
             return;
@@ -436,19 +436,19 @@ impl State {
         }
     }
 
-    /// Keeps the connections of only one process of a peer.
+    /// Closes incoming Raft connections from any of `peer`'s processes other than `kept`.
     fn close_other_processes(&mut self, peer: NodeId, kept: Option<Incarnation>) {
         self.incoming
             .retain(|(id, lane), entry| *id != peer || *lane == Lane::Greeting || entry.incarnation == kept);
     }
 
-    /// Closes the connections on which a fenced node must not receive.
+    /// Closes incoming Raft connections from peers that this fenced node may not communicate with.
     pub(super) fn close_fenced_callers(&mut self) {
         let register = &self.directory.register;
         self.incoming.retain(|(id, lane), _| *lane == Lane::Greeting || register.talks_to(*id));
     }
 
-    /// The process of a peer that sends to this node.
+    /// Identifies which of `peer`'s processes is currently connected to this node.
     pub(super) fn connected_process(&self, peer: NodeId) -> Option<Incarnation> {
         let mut lanes = self.incoming.range((peer, Lane::Control)..(peer, Lane::Greeting));
         lanes.find_map(|(_, entry)| entry.incarnation)

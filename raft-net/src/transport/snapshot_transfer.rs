@@ -62,7 +62,7 @@ type Decision = Option<Box<dyn ChunkSink>>;
 #[derive(Default)]
 pub(crate) struct Transfers {
     sending: BTreeMap<NodeId, (TransferId, CancelOnDrop)>,
-    /// Offers that wait for the node's decision. The node must decide on each of them.
+    /// Offers awaiting the node's decision. The node must accept or refuse each one.
     offered: BTreeMap<TransferId, Offered>,
     last_id: u64,
 }

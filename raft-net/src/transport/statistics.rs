@@ -1,4 +1,4 @@
-//! Counters of the network traffic of one transport.
+//! Network traffic counters for a transport.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,7 +29,7 @@ pub struct Statistics {
     pub callers_refused: Counter,
 }
 
-/// Counters of the traffic to one peer.
+/// Traffic counters for one peer.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct PeerStatistics {
@@ -40,12 +40,12 @@ pub struct PeerStatistics {
     pub round_trips: Histogram,
 }
 
-/// The counters of each peer to which a transport connects. Clones share the same counters.
+/// A transport's per-peer counters. Clones share the same counters.
 #[derive(Clone, Debug, Default)]
 pub struct StatisticsByPeer(Arc<Mutex<BTreeMap<NodeId, Arc<PeerStatistics>>>>);
 
 impl StatisticsByPeer {
-    /// The current peers, in the order of their ids.
+    /// The current peers, sorted by id.
     #[must_use]
     pub fn all(&self) -> Vec<(NodeId, Arc<PeerStatistics>)> {
         self.lock().iter().map(|(id, statistics)| (*id, Arc::clone(statistics))).collect()

@@ -13,7 +13,7 @@ macro_rules! target {
     };
 }
 
-/// Adds the seeds to the directory that `FUZZ_CORPUS` names, before libFuzzer reads it.
+/// Writes the seeds to the `FUZZ_CORPUS` directory before libFuzzer reads it.
 pub fn write_seeds(check: fn(&[u8]) -> bool, seeds: fn() -> Vec<Vec<u8>>) {
     let Some(corpus) = env::var_os("FUZZ_CORPUS") else { return };
     for (number, seed) in seeds().iter().enumerate() {

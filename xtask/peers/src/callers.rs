@@ -1,4 +1,4 @@
-//! Measures three nodes on a tokio runtime. Each caller is a task that awaits one write after the other.
+//! Benchmarks a three-node cluster on a tokio runtime. Each caller is a task that issues writes one at a time.
 
 use std::num::NonZero;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::workload::{MAX_LOG, Sample, Tally, command, median};
 
-/// A cluster that needs this much more than the planned time is stuck.
+/// How long a run may exceed its planned duration before the cluster is considered stuck.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Three nodes with a leader.
@@ -22,13 +22,13 @@ pub(crate) trait Cluster: Send + Sync + 'static {
     /// Returns when the leader has applied the command. Panics if the write fails.
     fn write(&self, command: Vec<u8>) -> impl Future<Output = ()> + Send;
 
-    /// Returns the state that this node has applied. The nodes have the numbers 0 to 2.
+    /// Returns the applied state of `node` (0 to 2).
     async fn tally(&self, node: usize) -> Tally;
 
     async fn stop(self);
 }
 
-/// What the callers have done.
+/// The completed writes and their latencies.
 #[derive(Default)]
 struct Writes {
     tally: Tally,
@@ -43,7 +43,7 @@ impl Writes {
     }
 }
 
-/// The default of tokio: one worker thread for each core.
+/// tokio's default: one worker thread per core.
 pub(crate) fn workers() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get)
 }
@@ -56,7 +56,7 @@ where
     let mut all = Writes::default();
     let mut spent = Duration::ZERO;
     while spent < duration {
-        // Each cluster has its own runtime, so that no task of an earlier one still runs or frees memory.
+        // Use a fresh runtime for each cluster, so that the previous cluster's tasks and cleanup cannot skew the result.
         let runtime = Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
         let (writes, took) = runtime.expect("the system can start threads").block_on(async {
             let run = async { load(start().await, callers, duration - spent).await };
@@ -69,9 +69,9 @@ where
     Sample { writes_per_second, latency: median(all.latencies) }
 }
 
-/// Writes until the time is over or the log is full, checks the nodes, and stops them.
+/// Writes until `duration` elapses or the log is full, then verifies and stops the nodes.
 async fn load<C: Cluster>(cluster: C, callers: usize, duration: Duration) -> (Writes, Duration) {
-    // The first write can wait for the end of the election, so it is not measured.
+    // The first write may have to wait for the election, so it is not measured.
     let mut expected = Tally::default();
     cluster.write(command(0)).await;
     expected.count(0);
@@ -128,7 +128,7 @@ async fn call<C: Cluster>(
             break;
         }
     }
-    // All callers end together, so that the load stays the same throughout the measurement.
+    // Stop the other callers too, so that the load is constant throughout the measurement.
     is_over.store(true, Ordering::Relaxed);
     writes
 }

@@ -1,8 +1,8 @@
 //! Compares this library with the crates `openraft` and `raft` (TiKV's raft-rs), and prints a table in Markdown.
 //!
-//! `cargo xtask bench --peers` builds and runs this program. Its arguments are `SECONDS FOLDER [FILTER]`: the time
-//! for each contender, and a directory on a disk. For a profile, `FILTER` selects the contenders whose name contains it,
-//! such as `node/256/ours`.
+//! `cargo xtask bench --peers` builds and runs this binary. Its arguments are `SECONDS FOLDER [FILTER]`: the run time per
+//! contender (a library in one configuration), a disk-backed data directory, and an optional name substring such as
+//! `node/256/ours`. The filter is useful for profiling a single contender.
 
 mod callers;
 mod open_raft;
@@ -23,14 +23,14 @@ use report::{Contender, Layer, Library, Row};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// With the value -1, mimalloc keeps freed memory. Otherwise the kernel clears new pages for each log, which takes
-/// almost half of the time of raft-rs's core. A server that compacts its log does not have this cost.
+/// Set to -1 so that mimalloc keeps freed memory. Otherwise the kernel zeroes new pages for each log, which takes almost
+/// half of the run time in the raft-rs core benchmark. A server that compacts its log does not pay this cost.
 const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
 
-/// The number of measurements of each contender. They alternate, so that a slow period of the machine affects all.
+/// Measurements per contender. They are interleaved, so that a temporary slowdown affects all contenders.
 const TURNS: u32 = 5;
 
-/// The numbers of commands in flight.
+/// Concurrency levels to measure, as commands in flight.
 const LOADS: [usize; 2] = [1, 256];
 
 struct Arguments {
@@ -83,7 +83,8 @@ fn replica_row(load: usize, directory: &Path) -> Row {
     Row { layer: Layer::Replica, load, contenders: vec![Contender::new(Library::Ours, measure)] }
 }
 
-/// mimalloc reads its variables before `main`, so the program has to start again. Returns only after a failure.
+/// Re-executes this binary with `PURGE_DELAY` set, since mimalloc reads its environment before `main`. Returns only on
+/// error.
 fn restart_without_purging() -> std::io::Error {
     match std::env::current_exe() {
         Ok(program) => Command::new(program).args(std::env::args_os().skip(1)).env(PURGE_DELAY, "-1").exec(),
@@ -110,7 +111,7 @@ fn main() -> ExitCode {
     rows.retain(|row| !row.contenders.is_empty());
     if rows.is_empty() {
         eprintln!(
-            "no contender matches `{}` (expected a part of a name such as node/256/ours)",
+            "no contender matches `{}` (use a substring of a name, such as node/256/ours)",
             arguments.filter
         );
         return ExitCode::FAILURE;

@@ -19,7 +19,7 @@ use stores::{Machine, MemoryLog};
 
 const LEADER: usize = 0;
 
-/// Clones share the bytes, as the entries of the other libraries do.
+/// A reference-counted payload, so that cloning is as cheap as in the other libraries.
 #[derive(Clone, Debug)]
 pub(crate) struct Command(Bytes);
 
@@ -54,7 +54,7 @@ fn config() -> Config {
         election_timeout_min: election_timeout,
         election_timeout_max: 2 * election_timeout,
         snapshot_policy: SnapshotPolicy::Never,
-        // The value of openraft's own benchmark. By default, a node also merges up to 4096 waiting writes.
+        // Matches openraft's own benchmark. By default, a node also batches up to 4096 pending writes.
         max_payload_entries: 1024,
         ..Config::default()
     };
@@ -75,7 +75,7 @@ impl Nodes {
         network.set_nodes(nodes.clone());
         let leader = &nodes[LEADER];
         leader.initialize(BTreeSet::from([0, 1, 2])).await.expect("the nodes create a cluster");
-        // A leader refuses writes until a quorum has answered it. Its own first entry has the index 1.
+        // Wait for the leader's first entry (index 1), because it refuses writes until a quorum has responded.
         let wait = leader.wait(Some(ELECTION_TIMEOUT));
         wait.applied_index_at_least(Some(1), "start").await.expect("the leader commits its first entry");
         Self { nodes, tallies, network }
@@ -96,7 +96,7 @@ impl Cluster for Nodes {
         for node in &self.nodes {
             node.shutdown().await.expect("the node does not panic");
         }
-        // The nodes and the network refer to each other.
+        // Break the reference cycle between the nodes and the network.
         self.network.set_nodes(Vec::new());
     }
 }

@@ -7,7 +7,7 @@ use crate::workload::{COMMAND_BYTES, MAX_LOG, Sample, median};
 
 const LOCK_FILE: &str = include_str!("../Cargo.lock");
 
-/// The content of a cell without a measurement.
+/// Placeholder for a table cell with no measurement.
 const NOTHING: &str = "–";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,7 +33,7 @@ enum Figure {
 /// A library in one setup.
 pub(crate) struct Contender {
     library: Library,
-    /// Names the setup, if a row has several for this library. The table shows the best one.
+    /// The setup's name, if the row measures this library in several setups. The table shows the best result.
     variant: Option<&'static str>,
     run: Box<dyn Fn(Duration) -> Sample>,
     samples: Vec<Sample>,
@@ -155,7 +155,7 @@ impl Row {
     }
 }
 
-/// Rounds a number, and separates its thousands by commas.
+/// Rounds a number and adds thousands separators.
 fn grouped(value: f64) -> String {
     let mut text = format!("{value:.0}");
     for at in (1..text.len()).rev().skip(2).step_by(3) {
@@ -170,7 +170,7 @@ fn version(package: &str) -> &'static str {
     rest.split('"').next().unwrap_or_default()
 }
 
-/// Shows how much the turns differ. Standard output has only the text for a document.
+/// Prints each contender's throughput range to stderr, because stdout is reserved for the Markdown report.
 pub(crate) fn print_ranges(rows: &[Row]) {
     eprintln!("\n{:<32}{:>12}{:>12}{:>12}", "writes/s", "slowest", "median", "fastest");
     for row in rows {

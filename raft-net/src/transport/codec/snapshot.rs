@@ -50,7 +50,7 @@ pub enum SnapshotMessage {
     },
 }
 
-/// The head of the frame of a snapshot message. The order of the variants is part of the protocol.
+/// A snapshot message's frame head. The variant order is part of the protocol.
 #[derive(Debug, Serialize, Deserialize)]
 enum Header {
     Offer(OfferHeader),

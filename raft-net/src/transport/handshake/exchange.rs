@@ -1,4 +1,4 @@
-//! Sends and receives the frames of the handshake, for both sides.
+//! Sends and receives handshake frames, for both outgoing and incoming connections.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Decodes the process that follows a `T` in the body of a frame.
+    /// Decodes the process identity that follows a `T` in a frame body.
     fn after<T: DeserializeOwned>(body: &[u8]) -> Option<Self> {
         let (_, incarnation) = decode_body::<(T, Incarnation)>(body).ok()?;
         let stated = decode_body::<(T, Incarnation, Option<Descent>)>(body);
@@ -46,11 +46,11 @@ impl Process {
 /// See [`PeerStream::minor_version`](crate::PeerStream::minor_version).
 const MINOR_VERSION: u8 = 1;
 
-/// This bit makes the minor version an incomplete varint, which no release can mistake for an [`Incarnation`].
+/// Set in the minor version byte so that it parses as an incomplete varint, never as an [`Incarnation`].
 const MINOR_FLAG: u8 = 0x80;
 const MINOR_BYTE: u8 = MINOR_FLAG | MINOR_VERSION;
 
-/// The newest minor version that both sides support. The peer's version follows a `T` and an optional [`Process`].
+/// Negotiates the minor version. In `body`, the peer's version follows a `T` and an optional [`Process`].
 fn minor_version_after<T: DeserializeOwned>(body: &[u8]) -> u8 {
     let Ok((_, rest)) = postcard::take_from_bytes::<T>(body) else { return 0 };
     let process = postcard::take_from_bytes::<(Incarnation, Option<Descent>)>(rest);
@@ -74,7 +74,6 @@ pub(crate) struct Dialed {
     pub objection: Option<Refused>,
 }
 
-/// Timeouts of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
     /// Timeout for connecting to one address, and again for the handshake.
@@ -86,16 +85,16 @@ pub(crate) struct Timeouts {
 /// What a caller wants to send after the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// The traffic of the hello's lane.
+    /// Normal traffic for the lane named in the hello.
     Lane,
-    /// An application stream. Protocol version 1 treats such a hello as a plain greeting.
+    /// An application stream. Protocol version 1 treats this request as a plain greeting.
     Stream,
 }
 
 /// The byte after the body of a hello with [`Purpose::Stream`].
 const STREAM: u8 = 1;
 
-/// What a caller has sent.
+/// An incoming handshake request.
 pub(crate) struct Call {
     pub hello: Hello,
     pub purpose: Purpose,
@@ -152,7 +151,7 @@ pub(crate) async fn introduce(
     }
 }
 
-/// The decision of the receiver to accept a hello.
+/// The receiver's decision to accept a hello.
 pub(crate) struct Welcome<T> {
     /// The receiver's state for this connection. [`answer`] passes it on in [`Answered::admitted`].
     pub admitted: T,
@@ -247,8 +246,8 @@ fn check_protocol(sender: &Opening, receiver: &Opening) -> Result<(), Refusal> {
     }
 }
 
-/// Checks that the expected node of the same cluster has answered. This check is defensive, because any other
-/// node should have refused the hello.
+/// Checks that the responder has the expected node id and cluster id. This is a defensive check, because any other node
+/// should have refused the hello.
 fn check_answer(hello: &HelloBody, answering: NodeId, answer: &HelloBody) -> Result<(), Refusal> {
     let Some(meant) = hello.receiver else { return Ok(()) };
     if meant != answering {

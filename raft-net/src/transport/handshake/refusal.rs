@@ -7,14 +7,14 @@ use super::{NodeLabel, ProtocolRange};
 
 /// Advice to the operator about a lost data directory. An older copy of the directory is unsafe: it may lack the
 /// node's newest vote, so the node could vote twice in one term.
-const LOST_DIRECTORY: &str = "put back the directory in its latest state, never an older copy: an older copy lacks votes and \
-    acknowledged entries. If that is impossible, the cluster continues without the node while a majority is up";
+const LOST_DIRECTORY: &str = "restore the directory in its latest state, never an older copy, which would be missing \
+    votes and acknowledged entries. If that is impossible, the cluster continues without the node while a majority is up";
 
 /// Advice to the operator about a node that is not a member.
-const NEW_MEMBER: &str = "To admit the node, change the members on the leader: add its id, and in the same change remove \
+const NEW_MEMBER: &str = "To admit the node, make a single membership change on the leader that adds its id and removes \
     the id that it replaces, if any";
 
-/// A refusal, and the two nodes that it concerns. Both nodes get this value and log it.
+/// A refusal and the two nodes involved. Both nodes log it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{receiver} refuses {sender}: {refusal}")]
 pub struct Refused {
@@ -26,8 +26,8 @@ pub struct Refused {
     pub refusal: Refusal,
 }
 
-/// Why the receiver of a hello refuses its sender. The answer contains this reason. The order of the variants
-/// is part of the protocol.
+/// Why the receiver of a hello refuses its sender. Sent in the handshake response, so the variant order is part of the
+/// protocol.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Refusal {
@@ -89,8 +89,8 @@ pub enum Refusal {
     /// Neither node belongs to a cluster, so they can only exchange identities with [`greet`](crate::greet).
     #[error("neither node belongs to a cluster yet: only greetings are accepted")]
     NoCluster,
-    /// The node at `address` is a clone: another process had its node id first. Older releases, whose hello has no
-    /// process identity, never receive this refusal.
+    /// The node at `address` is a clone: another process was already using its node id. Never sent to older releases,
+    /// whose hello has no process identity.
     #[error(
         "the node at {address} runs with a copy of the data directory of the member at {original}: stop the copy. If the \
          member has moved, stop its old process, and record the new address in the configuration"

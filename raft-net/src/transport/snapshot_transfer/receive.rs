@@ -104,11 +104,12 @@ async fn report_end(
 /// A transfer that the node has accepted.
 struct Receiving<'a> {
     shared: &'a Shared,
-    /// A cancellation takes effect only between two calls of the sink. If it took effect during a call, the
-    /// sink could still be writing when the next transfer starts.
+    /// Cancellation takes effect only between sink calls. Otherwise the sink could still be writing when the next
+    /// transfer starts.
     cancel: &'a mut CancelToken,
     stream: FramedStream,
-    /// What has arrived during calls of the sink. The kernel would close a connection that stays unread for seconds.
+    /// Frames read while the sink was busy. Reading must continue, or the kernel would close the connection within
+    /// seconds.
     read_ahead: VecDeque<Result<Frame, ConnectionError>>,
     /// `None` only while a background thread uses the sink, or after that thread has panicked.
     sink: Option<Box<dyn ChunkSink>>,
@@ -129,7 +130,7 @@ impl Receiving<'_> {
             match send_message(&mut self.stream, &result).await {
                 Ok(()) => self.is_result_sent = true,
                 Err(error) => {
-                    tracing::debug!(%error, "the sender of a snapshot left before it received the result")
+                    tracing::debug!(%error, "the snapshot sender disconnected before receiving the result")
                 }
             }
         }
@@ -144,7 +145,7 @@ impl Receiving<'_> {
         }
         let sender_left = self.cancel.run_until_cancelled(self.stream.drain());
         if timeout(self.shared.options.stall_timeout, sender_left).await.is_err() {
-            tracing::debug!("the sender of a snapshot has not closed the connection; closing it");
+            tracing::debug!("the snapshot sender has not closed the connection; closing it");
         }
     }
 
@@ -169,7 +170,8 @@ impl Receiving<'_> {
         Ok(received)
     }
 
-    /// Waits for the next frame, and sends `Working` while parts of it arrive. Fails after a stall timeout of silence.
+    /// Waits for the next frame, sending `Working` while it trickles in. Fails if no data arrives within the stall
+    /// timeout.
     async fn next_frame(&mut self) -> Result<Frame, TransferError> {
         let stall_timeout = self.shared.options.stall_timeout;
         let mut silent_periods = 0;
@@ -220,8 +222,8 @@ impl Receiving<'_> {
         };
         let (done, sink) = ended.map_err(|panicked| sink_failed(doing, panicked.into()))?;
         self.sink = Some(sink);
-        // A lost connection fails the next message instead. After `finish`, it must not fail the transfer: the
-        // store would keep a complete file that the node never publishes.
+        // Ignore keepalive errors here; the next send will detect a lost connection. Failing the transfer after `finish`
+        // would leave the store with a complete file that the node never publishes.
         done.map_err(|source| sink_failed(doing, source))
     }
 }

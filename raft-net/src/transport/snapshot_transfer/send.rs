@@ -21,7 +21,7 @@ use crate::transport::handshake::Lane;
 use crate::transport::handshake::exchange::Purpose;
 use crate::transport::shared::Shared;
 
-/// Offers a snapshot to `to` at `address`, sends the chunks that the receiver lacks, and reports the result.
+/// Offers a snapshot to `to`, sends the chunks that the receiver is missing, and reports the result.
 pub(crate) async fn send_snapshot(
     shared: Arc<Shared>,
     (id, mut cancel): (TransferId, CancelToken),
@@ -36,7 +36,7 @@ pub(crate) async fn send_snapshot(
     let sent = sender.sent;
     drop(sender);
     let (last, bytes, complete) = (offer.info.meta.last, offer.info.length, outcome.is_ok());
-    // `SnapshotSent` does not say whether the network or the receiver has ended the transfer.
+    // Report a timeout separately, because `SnapshotSent` does not distinguish network failures from receiver failures.
     if matches!(&outcome, Err(TransferError::Connection(error)) if error.is_timeout()) {
         shared.report_soon(TransportEvent::Unreachable { peer: to });
     }
@@ -58,7 +58,7 @@ struct Sender<'a> {
     offer: &'a SnapshotOffer,
     /// `None` while a background thread reads a chunk.
     source: Option<Box<dyn ChunkSource>>,
-    /// The bytes of all chunks that were sent, on all connections.
+    /// Total chunk bytes sent, across all connections.
     sent: u64,
     /// The number of chunks that the receiver still needs: the lowest value seen on any connection.
     /// `usize::MAX` until the receiver first answers.
@@ -101,7 +101,7 @@ impl Sender<'_> {
         }
     }
 
-    /// Opens a connection, offers the snapshot, and sends the chunks that the receiver lacks.
+    /// Opens a connection, offers the snapshot, and sends the chunks that the receiver is missing.
     async fn attempt(&mut self) -> Result<(), TransferError> {
         let stream = &mut self.shared.dial(self.to, Lane::Snapshot, Purpose::Lane).await?.1.stream;
         stream.set_limits(self.shared.options.limits);

@@ -80,7 +80,7 @@ async fn election(client: &mut Client) -> Result<(), Error> {
     Ok(())
 }
 
-/// Increments a number in several tasks. A lock protects the number.
+/// Increments a counter from several tasks under a distributed lock.
 async fn locks(addresses: &[&str]) -> Result<(), Error> {
     const TASKS: usize = 10;
     let mut client = Client::connect(addresses, None).await?;

@@ -14,13 +14,13 @@ use super::{Raft, Types};
 
 type Answer<T> = Result<T, RPCError<Types>>;
 
-/// How the leader sends entries. A pipeline hides the delay of a network, but needs another task for each follower.
-/// So either way can be faster in one process.
+/// How the leader sends entries. Pipelining hides network latency but needs an extra task per follower, so either mode
+/// can be faster in-process.
 #[derive(Clone, Copy)]
 pub(crate) enum Replication {
     /// One request at a time, as in openraft's own benchmark.
     Sequential,
-    /// A stream of requests, as its guide recommends.
+    /// A stream of requests, as openraft's guide recommends.
     Pipelined,
 }
 
@@ -35,7 +35,7 @@ impl Replication {
 
 #[derive(Clone)]
 pub(super) struct Network {
-    /// The position of a node is its id.
+    /// Indexed by node id.
     nodes: Arc<Mutex<Vec<Raft>>>,
     replication: Replication,
 }

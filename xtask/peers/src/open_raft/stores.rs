@@ -16,11 +16,11 @@ use crate::workload::{LOG_CAPACITY, Tally};
 
 struct Contents {
     vote: Option<VoteOf<Types>>,
-    /// The position of an entry is its index.
+    /// Indexed by log index.
     entries: Vec<EntryOf<Types>>,
 }
 
-/// A log in memory. Each write is durable at once. It needs a lock, because several tasks of a node read it.
+/// An in-memory log that reports writes as durable immediately. It needs a lock because several tasks read it.
 #[derive(Clone)]
 pub(super) struct MemoryLog(Arc<RwLock<Contents>>);
 
@@ -92,7 +92,7 @@ impl RaftLogStorage<Types> for MemoryLog {
 
 pub(super) struct Machine {
     tally: Tally,
-    /// A copy of the tally after each batch, for the check at the end.
+    /// A copy of `tally`, updated after each batch, for the final verification.
     published: Arc<Mutex<Tally>>,
     applied: Option<LogIdOf<Types>>,
     membership: StoredMembershipOf<Types>,

@@ -22,7 +22,7 @@ pub(super) trait Queue<E> {
     fn push(&self, event: E) -> bool;
 }
 
-/// A log in memory. Each write is durable at once.
+/// An in-memory log that reports writes as durable immediately.
 pub(super) struct MemoryLog<Q> {
     blocks: Vec<Block>,
     events: Q,
@@ -136,7 +136,7 @@ pub(super) fn parts<L, T: Queue<TransportEvent>>(
     log_events: L,
     inboxes: [T; 3],
 ) -> Parts<MemoryLog<L>, Network<T>, NoSnapshots, Tally> {
-    // A node ignores a cluster until a member has greeted it. With an early greeting, the first election succeeds.
+    // Send `Greeted` up front so that the first election succeeds: a node ignores a cluster until it receives this event.
     if at != LEADER {
         inboxes[at].push(TransportEvent::Greeted { cluster_id: configuration().cluster_id() });
     }

@@ -42,7 +42,7 @@ impl Replicas {
 }
 
 impl Cluster for Replicas {
-    /// A replica compacts its log.
+    /// Unlimited, because a replica compacts its log.
     const MAX_WRITES: usize = usize::MAX;
 
     async fn write(&self, command: Vec<u8>) {

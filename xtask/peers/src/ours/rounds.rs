@@ -34,7 +34,7 @@ pub(crate) struct Cores {
     outcomes: Vec<Outcome<usize>>,
     now: Time,
     last_ticket: u64,
-    /// The newest reply of the leader's state machine.
+    /// The latest reply from the leader's state machine.
     reply: usize,
 }
 
@@ -46,7 +46,7 @@ impl Core {
         Self { driver, log_events, inbox: Rc::clone(&inboxes[at]), has_news: true }
     }
 
-    /// Passes all arrived messages to the driver, and then reports the resulting log writes as durable.
+    /// Passes all pending messages to the driver, then reports the resulting log writes as durable.
     fn turn(&mut self, now: Time) {
         for event in self.inbox.borrow_mut().drain(..) {
             self.driver.handle(now, Event::Transport(event));

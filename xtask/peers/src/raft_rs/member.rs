@@ -8,10 +8,10 @@ use crate::workload::{COMMAND_BYTES, ELECTION_TIMEOUT, HEARTBEAT_INTERVAL, LOG_C
 
 pub(super) const LEADER: usize = 0;
 
-/// A log in memory. Unlike the crate's `MemStorage`, it takes no lock, and does not clone the appended entries.
+/// An in-memory log. Unlike raft-rs's `MemStorage`, it takes no lock and does not clone appended entries.
 struct MemoryLog {
     hard_state: HardState,
-    /// The position of an entry is its index. So the first one is a placeholder.
+    /// Indexed by log index, so element 0 is a placeholder.
     entries: Vec<Entry>,
 }
 
@@ -53,12 +53,12 @@ impl Storage for MemoryLog {
     }
 }
 
-/// Receives what a member produces.
+/// Receives a member's outgoing messages and replies.
 pub(super) trait Output {
-    /// Sends a message to the member at this position.
+    /// Sends a message to the member at index `to`.
     fn send(&mut self, to: usize, message: Message);
 
-    /// Gets the reply to each command, in the order of the log.
+    /// Called with each command's reply, in log order.
     fn reply(&mut self, reply: usize);
 }
 
@@ -68,14 +68,14 @@ pub(super) struct Member {
 }
 
 impl Member {
-    /// Creates the member at this position. The member at [`LEADER`] campaigns at once.
+    /// Creates the member at index `at`. The member at [`LEADER`] campaigns immediately.
     pub(super) fn new(at: usize) -> Self {
         let config = Config {
             id: at as u64 + 1,
             heartbeat_tick: 1,
             election_tick: ELECTION_TIMEOUT.div_duration_f64(HEARTBEAT_INTERVAL) as usize,
             batch_append: true,
-            // The remaining values are those of TiKV.
+            // The remaining values match TiKV's.
             max_size_per_msg: 1 << 20,
             max_inflight_msgs: 256,
             max_committed_size_per_ready: 16 << 20,
@@ -119,7 +119,8 @@ impl Member {
         self.raft.step(proposal).expect("the leader accepts each command");
     }
 
-    /// Sends, stores and applies whatever the inputs have caused. Each write is durable at once.
+    /// Processes each pending `Ready`: sends messages, stores entries and applies them. Writes are treated as durable
+    /// immediately.
     pub(super) fn flush(&mut self, output: &mut impl Output) {
         while self.raft.has_ready() {
             let mut ready = self.raft.ready();

@@ -1,4 +1,4 @@
-//! Three tasks around `RawNode`s. Each task takes all waiting inputs before it asks for the next `Ready`.
+//! A benchmark cluster with one task per `RawNode`. Each task drains its inbox before requesting the next `Ready`.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use super::member::{LEADER, Member, Output};
 use crate::callers::Cluster;
 use crate::workload::{HEARTBEAT_INTERVAL, Tally};
 
-/// The maximum number of inputs for one `Ready`. The callers cannot cause that many.
+/// The maximum number of inputs per `Ready`. High enough that the benchmark never reaches it.
 const MAX_BATCH: usize = 4096;
 
 enum Input {
@@ -28,13 +28,13 @@ struct Status {
 
 struct Links {
     inboxes: [UnboundedSender<Input>; 3],
-    /// The leader never changes, so it applies the commands in the order of this queue.
+    /// Callers awaiting replies, oldest first. The leader never changes, so commands are applied in this order.
     callers: VecDeque<oneshot::Sender<usize>>,
 }
 
 impl Output for Links {
     fn send(&mut self, to: usize, message: Message) {
-        // A send fails only while the cluster stops.
+        // Sending fails only during shutdown.
         _ = self.inboxes[to].send(Input::Message(message));
     }
 
@@ -68,7 +68,7 @@ async fn run(mut member: Member, mut inbox: UnboundedReceiver<Input>, mut links:
     }
 }
 
-/// A separate task keeps the time, so that the nodes wait only for their queues.
+/// Sends ticks from a separate task, so that the node tasks wait only on their inboxes.
 async fn tick(inboxes: [UnboundedSender<Input>; 3]) {
     loop {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;

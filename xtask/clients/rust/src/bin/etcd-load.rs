@@ -1,4 +1,4 @@
-//! Puts values through the library etcd-client for `cargo xtask bench --etcd`, and prints the result as JSON.
+//! Generates put load with the `etcd-client` crate for `cargo xtask bench --etcd`, and prints the result as JSON.
 
 use std::error::Error;
 use std::fs;
@@ -13,7 +13,7 @@ const CONNECTIONS: usize = 32;
 const CALLER_KEYS: usize = 16;
 const VALUE: [u8; 256] = [b'v'; 256];
 
-/// The time limit of a put.
+/// Timeout for each put.
 const LIMIT: Duration = Duration::from_secs(15);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(50);
 
@@ -23,7 +23,7 @@ struct Tally {
     failures: usize,
 }
 
-// One thread leaves the other cores to the nodes.
+// Use a single thread, to leave the other cores for the nodes.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let Err(error) = run().await else { return ExitCode::SUCCESS };
@@ -60,7 +60,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Begins each put when the last one has ended. Prints the reason of the first failure.
+/// Sends puts one at a time until `end`. Prints only the first error.
 async fn put(mut client: KvClient, caller: usize, end: Instant) -> Tally {
     let mut tally = Tally::default();
     for number in (0..CALLER_KEYS).cycle().take_while(|_| Instant::now() < end) {
@@ -72,7 +72,7 @@ async fn put(mut client: KvClient, caller: usize, end: Instant) -> Tally {
                 continue;
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no answer after {LIMIT:?}"),
+            Err(_) => format!("no response after {LIMIT:?}"),
         };
         if tally.failures == 0 {
             eprintln!("{error}");
