@@ -14,10 +14,10 @@ use crate::{command, workspace};
 /// The targets of the install command in README.md.
 pub(crate) const PROGRAMS: [&str; 4] = ["--bin", "kvd", "--bin", "kvctl"];
 
-/// Builds kvd and kvctl as users get them. Returns their directory. `profile` is `debug` or `release`.
+/// Builds kvd and kvctl as shipped to users, and returns their directory. `profile` is `debug` or `release`.
 ///
 /// # Errors
-/// The programs cannot be built.
+/// The build fails.
 pub(crate) fn programs(profile: &str) -> Result<PathBuf> {
     let mut build = workspace::cargo(["build"]);
     if profile != "debug" {
@@ -30,11 +30,11 @@ pub(crate) fn programs(profile: &str) -> Result<PathBuf> {
 /// Builds kvd and kvctl with a static C library, so that they run on any Linux distribution. Returns their directory.
 ///
 /// # Errors
-/// The programs cannot be built.
+/// The build fails.
 pub(crate) fn static_programs() -> Result<PathBuf> {
     let host = workspace::host()?;
     let names = workspace::root().join("xtask/static-names.c");
-    // With an explicit target, the flags do not reach build scripts and macros, which cannot be static.
+    // Pass `--target` so that the flags do not apply to build scripts and proc macros, which cannot be static.
     let mut build = workspace::cargo(["build", "--release", "--locked", "--target", &host]);
     let flags = format!("-Ctarget-feature=+crt-static\x1f-Clink-arg={}", names.display());
     build.env("CARGO_ENCODED_RUSTFLAGS", flags).env("CARGO_PROFILE_RELEASE_DEBUG", "false");
@@ -43,7 +43,7 @@ pub(crate) fn static_programs() -> Result<PathBuf> {
     Ok(workspace::target()?.join(host).join("release"))
 }
 
-/// With the defaults, these are all features except `kv-service/slow-tests`.
+/// Together with the default features, this enables everything except `kv-service/slow-tests`.
 const QUICK_FEATURES: &str = "kv-service/testing";
 
 /// A build with all product features, including those that dev-dependencies enable.
@@ -69,7 +69,7 @@ impl TestBuild {
         cargo
     }
 
-    /// Creates the `cargo test` command for a build that contains these crates, or all if there are none.
+    /// Creates a `cargo test` command that builds at least `crates`. An empty list means all crates.
     pub(crate) fn cargo_test(self, crates: &[String]) -> Command {
         let is_raft_only = !crates.is_empty() && crates.iter().all(|name| name.starts_with("raft-"));
         if !is_raft_only || matches!(self, Self::Optimised) {
@@ -93,12 +93,12 @@ impl TestBuild {
     }
 }
 
-/// Builds kvd, kvctl and xtask as the tests run them. Returns their directory.
+/// Builds kvd, kvctl and xtask in the test configuration, and returns their directory.
 ///
 /// # Errors
-/// The programs cannot be built.
+/// The build fails.
 pub(crate) fn tested_programs(build: TestBuild) -> Result<PathBuf> {
-    // Any example selects the features of the test build, and this one is small.
+    // Include a small example, because that makes cargo enable the dev-dependency features.
     command::run(build.cargo("build").args(["--bins", "--example", "wal"]))?;
     build.bin_dir()
 }

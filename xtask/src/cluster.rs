@@ -1,8 +1,7 @@
 //! The local cluster: its nodes, their directories and their processes.
 //!
-//! `DIR/cluster.json` stores the state between calls of xtask. `DIR/NAME/data` is a node's data
-//! directory, and `DIR/NAME/kvd.log` its output. `DIR/lock` prevents two calls from changing the same
-//! cluster at once.
+//! `DIR/cluster.json` stores the state between xtask invocations. `DIR/NAME/data` is a node's data directory, and
+//! `DIR/NAME/kvd.log` its output. `DIR/lock` prevents concurrent changes to the cluster.
 
 mod kvctl;
 mod launch;
@@ -26,7 +25,7 @@ use crate::workspace;
 
 /// Timeout of one status request.
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time that a node gets to stop after SIGTERM, before xtask kills it.
+/// Grace period between SIGTERM and SIGKILL.
 pub(crate) const STOP_LIMIT: Duration = Duration::from_secs(10);
 
 /// The directory option that all cluster commands share.
@@ -70,7 +69,7 @@ impl Location {
         })
     }
 
-    /// Locks and loads the cluster, for a change.
+    /// Locks and loads the cluster for modification.
     ///
     /// # Errors
     /// The same as for [`cluster`](Self::cluster) and [`lock`](Self::lock).
@@ -81,7 +80,7 @@ impl Location {
         Ok((lock, self.cluster()?))
     }
 
-    /// Locks the cluster's directory, so that no other xtask changes the cluster. Creates a missing directory.
+    /// Locks the cluster's directory against other xtask processes, creating it if necessary.
     ///
     /// # Errors
     /// Another xtask holds the lock, or the directory is not writable.
@@ -111,7 +110,7 @@ pub(crate) struct Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Closing is not enough: a child that another thread has just forked has a copy of the descriptor.
+        // Unlock explicitly: a child just forked by another thread may still hold a copy of the descriptor.
         drop(self.file.unlock());
     }
 }
@@ -122,8 +121,8 @@ impl Lock {
         &self.dir
     }
 
-    /// Removes the directories of all nodes, the state file and the lock file. Also removes the
-    /// cluster's directory if it is empty then.
+    /// Removes the node directories, the state file and the lock file, then the cluster's directory if nothing else is in
+    /// it.
     ///
     /// # Errors
     /// A file or directory cannot be removed.
@@ -149,7 +148,7 @@ pub(crate) struct Cluster {
     /// Whether the cluster has ever served a client. Until then, its data directories contain no
     /// acknowledged writes.
     pub(crate) served: bool,
-    /// Directory with the `kvd` and `kvctl` programs that the nodes use.
+    /// Directory containing the cluster's `kvd` and `kvctl` binaries.
     pub(crate) bin_dir: PathBuf,
     /// The nodes, sorted by name.
     pub(crate) nodes: Vec<Node>,

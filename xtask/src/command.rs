@@ -25,7 +25,7 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs a command beside others. Returns the command line and all output, instead of printing them.
+/// Runs a command and returns its command line and output, so that parallel commands do not interleave theirs.
 ///
 /// # Errors
 /// The command cannot be started, or its exit status is not 0. The error contains the output.
@@ -40,7 +40,7 @@ pub(crate) fn captured(command: &mut Command) -> Result<String> {
     Ok(format!("$ {line}\n{text}"))
 }
 
-/// Returns the standard output of a command, without the line break at its end.
+/// Runs a command and returns its stdout without the trailing newline.
 ///
 /// # Errors
 /// The command cannot be started, or fails.
@@ -61,7 +61,7 @@ pub(crate) fn lines(mut command: Command, mut on_line: impl FnMut(&str)) -> Resu
     let (output, writer) = io::pipe()?;
     let child = command.stdout(writer.try_clone()?).stderr(writer).spawn();
     let mut child = child.with_context(|| format!("cannot start `{}`", typed(&command)))?;
-    // The command keeps the pipe open.
+    // `command` holds the pipe's write end, so drop it or the loop below would never see EOF.
     drop(command);
     for line in BufReader::new(output).split(b'\n') {
         on_line(&String::from_utf8_lossy(&line?));

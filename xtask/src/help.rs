@@ -3,7 +3,7 @@
 
 use std::ffi::OsStr;
 
-/// Whether the arguments for a program ask for its help.
+/// Whether the arguments include `--help` or `-h`.
 pub(crate) fn is_requested(arguments: &[impl AsRef<OsStr>]) -> bool {
     arguments.iter().map(AsRef::as_ref).any(|argument| argument == "--help" || argument == "-h")
 }

@@ -1,6 +1,6 @@
-//! The files that an archive and a package install below a prefix such as `/usr`.
+//! Lays out the files that the tarball and the Debian package install under a prefix such as `/usr`.
 //!
-//! The programs generate their own man pages and shell completions.
+//! The binaries generate their own man pages and shell completions.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::{command, workspace};
 
 pub(crate) const DOCUMENTS: &str = "share/doc/kvd";
 
-/// Files of the repository and their names among the documents.
+/// Repository files to install, and their names in the documentation directory.
 const FILES: [(&str, &str); 4] = [
     ("kv-service/deploy/alerts.yaml", "alerts.yaml"),
     ("kv-service/deploy/grafana.json", "grafana.json"),
@@ -20,7 +20,7 @@ const FILES: [(&str, &str); 4] = [
     ("LICENSE-APACHE", "LICENSE-APACHE"),
 ];
 
-/// Fills `prefix` with the kvd and the kvctl in the directory `programs`, and with their manual.
+/// Installs kvd and kvctl from `programs` under `prefix`, along with man pages, completions and docs.
 pub(crate) fn install(programs: &Path, prefix: &Path) -> Result<()> {
     let manual = prefix.join("manual");
     fs::create_dir_all(&manual).with_context(|| format!("cannot create {}", manual.display()))?;
@@ -62,7 +62,7 @@ fn install_documents(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Creates an empty directory, and removes an earlier one.
+/// Creates an empty directory, replacing any existing one.
 pub(crate) fn fresh(directory: &Path) -> Result<()> {
     if directory.exists() {
         fs::remove_dir_all(directory).with_context(|| format!("cannot remove {}", directory.display()))?;
@@ -70,12 +70,12 @@ pub(crate) fn fresh(directory: &Path) -> Result<()> {
     fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))
 }
 
-/// Sets the modes of the files, which would otherwise depend on the umask of the developer.
+/// Normalises file permissions, which would otherwise depend on the developer's umask.
 pub(crate) fn set_modes(tree: &Path) -> Result<()> {
     command::run(Command::new("chmod").args(["--recursive", "u=rwX,go=rX"]).arg(tree))
 }
 
-/// Turns each link to a file that the package lacks into text, which names the file in the source.
+/// Replaces links to unpackaged files with plain text giving their path in the source tree.
 fn without_outside_links(page: &str) -> String {
     let mut parts = page.split("](");
     let mut text = parts.next().unwrap_or_default().to_owned();
@@ -96,14 +96,14 @@ fn without_outside_links(page: &str) -> String {
     text
 }
 
-/// Copies a file with its mode, and creates the missing directories.
+/// Copies a file, preserving its permissions and creating any missing parent directories.
 pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     let copied = to.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::copy(from, to));
     copied.with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
     Ok(())
 }
 
-/// Returns the path at which the system expects a man page or the completions for a shell.
+/// Returns the standard install path for a man page or shell completion file.
 fn place_of_manual(name: &str) -> String {
     match name.rsplit_once('.') {
         Some((_, "1")) => format!("share/man/man1/{name}"),

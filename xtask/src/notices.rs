@@ -29,7 +29,7 @@ struct Package {
     manifest_path: PathBuf,
 }
 
-/// Adds the file `THIRD-PARTY` to the documents below `prefix`.
+/// Writes `THIRD-PARTY` to the documentation directory under `prefix`.
 pub(crate) fn write(prefix: &Path) -> Result<()> {
     let mut tree = workspace::cargo(["tree", "--locked", "--edges", "normal", "--prefix", "none"]);
     let tree = command::output(tree.args(["--package", "kv-service", "--package", "kv-client"]))?;

@@ -7,8 +7,7 @@ pub(crate) fn cores() -> usize {
     thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Calls `job` for each item, on `workers` threads. `job` also gets the number of its worker. The results have
-/// the order of the items.
+/// Calls `job(worker_index, item)` for each item on `workers` threads. Returns the results in input order.
 pub(crate) fn map<T: Sync, R: Send>(
     items: &[T],
     workers: usize,

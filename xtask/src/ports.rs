@@ -1,4 +1,4 @@
-//! Finds the process that listens on a TCP port, in `/proc`.
+//! Uses `/proc` to find the process listening on a TCP port.
 
 use std::fmt;
 use std::fs;
@@ -18,14 +18,14 @@ impl fmt::Display for Holder {
     }
 }
 
-/// Whether a process listens on a port. Names the process if the current user may inspect it.
+/// What is listening on a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Listener {
-    /// No process listens.
+    /// Nothing is listening.
     None,
-    /// A process listens, but this user may not read its open files.
+    /// A process is listening, but the current user has no permission to identify it.
     Hidden,
-    /// The given process listens.
+    /// This process is listening.
     Known(Holder),
 }
 

@@ -1,7 +1,7 @@
 //! Reads processes from `/proc`, and sends signals to them.
 //!
-//! Invariant (own-process): a signal goes only to a process with the recorded start time. After the
-//! process has ended, the system can reuse its pid for another process.
+//! Invariant (own-process): a process is only signalled if its start time matches the recorded one, because the kernel
+//! can reuse a pid after its process exits.
 
 use std::fs;
 use std::thread;
@@ -11,14 +11,14 @@ use anyhow::{Context, Result};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-/// Interval between two checks of a condition.
+/// Polling interval.
 pub(crate) const POLL: Duration = Duration::from_millis(50);
 
 /// One process. The start time distinguishes it from later processes with the same pid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Process {
     pub(crate) pid: u32,
-    /// Start time of the process, in clock ticks since the machine started.
+    /// Process start time, in clock ticks since boot.
     pub(crate) start_time: u64,
 }
 
@@ -38,9 +38,9 @@ struct Stat {
 pub(crate) enum Ending {
     /// The process was not running.
     AlreadyGone,
-    /// The process ended after SIGTERM.
+    /// The process exited after SIGTERM.
     Terminated,
-    /// The process did not end in time and got SIGKILL.
+    /// The process did not exit in time and was sent SIGKILL.
     Killed,
 }
 
@@ -59,7 +59,7 @@ impl Process {
         (!stat.has_exited()).then_some(stat)
     }
 
-    /// Whether the process runs or is frozen.
+    /// Whether the process is alive, even if frozen.
     pub(crate) fn is_running(self) -> bool {
         self.stat().is_some()
     }
@@ -89,7 +89,7 @@ impl Process {
         }
     }
 
-    /// Waits at most `limit` until the process has ended. Returns whether the process has ended.
+    /// Waits up to `limit` for the process to exit. Returns whether it did.
     pub(crate) fn wait_gone(self, limit: Duration) -> bool {
         let end = Instant::now() + limit;
         while self.is_running() {
@@ -101,7 +101,7 @@ impl Process {
         true
     }
 
-    /// Sends SIGTERM, and SIGKILL if the process still runs after `grace`.
+    /// Sends SIGTERM, then SIGKILL if the process is still running after `grace`.
     ///
     /// # Errors
     /// The same as for [`signal`](Self::signal).
@@ -134,8 +134,8 @@ impl Process {
 }
 
 impl Stat {
-    /// The state is that of the main thread, which can be a zombie while other threads still complete system calls
-    /// in the data directory, and keep its lock and the ports.
+    /// Whether all threads have exited. `state` only covers the main thread, which can be a zombie while other threads
+    /// are still finishing I/O and holding the data directory lock and the ports.
     const fn has_exited(self) -> bool {
         matches!(self.state, 'Z' | 'X') && self.threads <= 1
     }

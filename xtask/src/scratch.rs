@@ -13,7 +13,7 @@ use rustix::net::{self, AddressFamily, SocketType};
 pub(crate) struct TemporaryDirectory(PathBuf);
 
 impl TemporaryDirectory {
-    /// Creates the directory, with the empty directory `inside`.
+    /// Creates the directory, with an empty subdirectory named by `inside`.
     pub(crate) fn new(name: &str, inside: &str) -> Result<Self> {
         let new = Self(env::temp_dir().join(format!("kvd-{name}-{}", process::id())));
         fs::create_dir_all(new.join(inside)).with_context(|| format!("cannot create {}", new.display()))?;
@@ -35,7 +35,7 @@ impl Drop for TemporaryDirectory {
     }
 }
 
-/// A process. Dropping it kills the process.
+/// A child process that is killed on drop.
 pub(crate) struct KillOnDrop(pub(crate) Child);
 
 impl Drop for KillOnDrop {
@@ -44,13 +44,13 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Returns different loopback addresses, which stay reserved until this process ends.
+/// Returns `count` distinct loopback addresses, which stay reserved until this process exits.
 pub(crate) fn free_addresses(count: usize) -> Result<Vec<String>> {
     (0..count).map(|_| reserve_address().context("cannot reserve a port")).collect()
 }
 
-/// While the socket is bound, the kernel never picks its port for another socket, but a listener can still bind the
-/// port explicitly.
+/// Reserves a port by leaking a bound socket. The kernel will not assign the port to anyone else, but `SO_REUSEADDR`
+/// still lets a listener bind it explicitly.
 fn reserve_address() -> Result<String> {
     let socket = net::socket(AddressFamily::INET, SocketType::STREAM, None)?;
     net::sockopt::set_socket_reuseaddr(&socket, true)?;

@@ -14,7 +14,7 @@ pub(crate) use planting::plant;
 /// The crates that have seeded bugs.
 pub(crate) const CRATES: [&str; 3] = ["raft-core", "raft-log", "raft-snapshot"];
 
-/// The crates whose seeded bugs the simulation of whole nodes must detect.
+/// The crates whose seeded bugs must be detected by the full-node simulation.
 pub(crate) const SERVICE: [&str; 2] = ["kv-service", "raft-net"];
 
 /// Path of a crate's catalogue, relative to the workspace root.
@@ -32,7 +32,7 @@ pub(crate) struct Bug {
     pub(crate) rule: String,
     /// The arguments with which `explore` finds the bug. `None` if `explore` cannot find it.
     pub(crate) bounds: Option<Vec<String>>,
-    /// A part of the name of the scenarios in which the simulation of whole nodes searches. Empty for all.
+    /// Limits the full-node simulation to scenarios whose name contains this string. Empty means all.
     pub(crate) scenario: String,
     pub(crate) edits: Vec<Edit>,
 }

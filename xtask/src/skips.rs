@@ -1,11 +1,11 @@
-//! Collects skipped checks for the summary that a command prints at its end.
+//! Collects skipped checks for a command's final summary.
 //!
 //! A check reports a skip with a line `SKIPPED: reason`. `.ci/run` fails if the reason starts with `missing program`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// The names of the checks, by reason.
+/// Names of the skipped checks, grouped by reason.
 #[derive(Debug, Default)]
 pub(crate) struct Skips(BTreeMap<String, BTreeSet<String>>);
 

@@ -40,7 +40,7 @@ impl Finding {
     }
 }
 
-/// All rules, in the order of the checks.
+/// All rules, in the order they run.
 pub(crate) const RULES: &[Rule] = &[
     Rule { name: "workspace-members", check: crates::workspace_members },
     Rule { name: "crate-edges", check: crates::crate_edges },

@@ -14,7 +14,7 @@ pub(crate) fn root() -> &'static Path {
     xtask.parent().expect("xtask lies in the workspace root")
 }
 
-/// The directory for build results.
+/// Cargo's target directory.
 ///
 /// # Errors
 /// The errors of [`metadata`].
@@ -63,7 +63,7 @@ pub(crate) struct Metadata {
     pub(crate) packages: Vec<Package>,
     /// Absolute path of the directory with the root manifest.
     pub(crate) workspace_root: PathBuf,
-    /// The directory for build results, as an absolute path. CARGO_TARGET_DIR changes it.
+    /// Absolute path of cargo's target directory. Honours `CARGO_TARGET_DIR`.
     pub(crate) target_directory: PathBuf,
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct Package {
     targets: Vec<Target>,
 }
 
-/// A library, a program, a test or an example of a crate.
+/// A cargo target: a library, binary, test or example.
 #[derive(Debug, Deserialize)]
 struct Target {
     name: String,

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use crate::workload::{MAX_LOG, Sample, Tally, command};
 
-/// Reading the clock after each command would take a noticeable part of the time.
+/// How often to check the deadline. Reading the clock after every command would skew the result.
 const COMMANDS_PER_CLOCK_READING: usize = 1024;
 
-/// Three cores with a leader.
+/// Three Raft state machines, one of which is the leader.
 pub(crate) trait Cluster {
     fn new() -> Self;
 
-    /// Proposes the commands and delivers all messages. Returns how many commands the leader has applied in all.
+    /// Proposes the commands and delivers all messages. Returns the total number that the leader has applied.
     fn round(&mut self, commands: impl Iterator<Item = Vec<u8>>) -> usize;
 
     /// Sends a heartbeat, which tells the followers the commit index. Returns the state of each node.

@@ -1,4 +1,4 @@
-//! Defines what all libraries share: the commands, the work of the state machine, and the length of the logs.
+//! The workload shared by all benchmarked libraries: commands, state machine and log length.
 
 use std::time::Duration;
 
@@ -6,27 +6,27 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) const COMMAND_BYTES: usize = 256;
 
-/// No library takes snapshots or compacts its log in memory. To limit memory use, a measurement continues with a
-/// new cluster after this many commands.
+/// Commands per cluster. Snapshots and log compaction are off, so a measurement switches to a fresh cluster at this point
+/// to bound memory use.
 pub(crate) const MAX_LOG: usize = 100_000;
 
-/// The logs in memory reserve this many entries, so that no measurement includes their reallocation.
+/// Entries preallocated for each in-memory log, so that it never reallocates during a measurement.
 pub(crate) const LOG_CAPACITY: usize = MAX_LOG + 1024;
 
-/// Short, because the check of each cluster waits for a heartbeat.
+/// Kept short, because verifying a cluster's final state has to wait for a heartbeat.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Long enough that a busy machine causes no election.
+/// Long enough to avoid spurious elections on a busy machine.
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Creates a command in newly allocated memory. The measured time includes the allocation, as in a server.
+/// Allocates a command. The allocation is deliberately timed, since a real server would pay for it too.
 pub(crate) fn command(number: usize) -> Vec<u8> {
     let mut bytes = vec![0x5A; COMMAND_BYTES];
     bytes[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
     bytes
 }
 
-/// The state machine. The sum of the commands' numbers reveals a lost command even beside a repeated one.
+/// The state machine. It sums the command numbers to detect a lost command even if a duplicate keeps the count right.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tally {
     pub(crate) commands: usize,
@@ -57,7 +57,7 @@ impl Tally {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     pub(crate) writes_per_second: f64,
-    /// The median latency in microseconds. Only a single caller measures it.
+    /// Median latency in microseconds. Only measured in single-caller runs.
     pub(crate) latency: Option<f64>,
 }
 

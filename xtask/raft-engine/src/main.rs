@@ -1,9 +1,8 @@
-//! Compares the synced writes per second of raft-log with those of the crate `raft-engine`.
+//! Compares the durable write throughput of raft-log and the `raft-engine` crate.
 //!
-//! Usage: `cargo run --release --manifest-path xtask/raft-engine/Cargo.toml`. The logs are in the directory for
-//! temporary files. Each write is one entry. All logs remove old entries and overwrite existing files, as they
-//! do in a node that has run for a while. raft-engine creates these files when it opens, and raft-log creates
-//! them during the warm-up.
+//! Usage: `cargo run --release --manifest-path xtask/raft-engine/Cargo.toml`. The logs are stored in the temporary
+//! directory, and each write is one entry. All logs compact old entries and recycle their files, as on a long-running
+//! node. raft-engine preallocates these files on open, while raft-log creates them during the warm-up.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +24,7 @@ const ROUNDS: usize = 7;
 /// a temporary slowdown of the disk affects all logs alike.
 const TURNS: usize = 5;
 const TURN: Duration = Duration::from_millis(100);
-/// The number of unmeasured turns at the start. In this time, raft-log begins to reuse its segment files.
+/// Number of unmeasured warm-up turns, during which raft-log starts recycling its segment files.
 const WARM_UP: usize = 80;
 /// After every `KEPT` writes, a log removes old entries and keeps the newest `KEPT` entries.
 const KEPT: u64 = 1024;

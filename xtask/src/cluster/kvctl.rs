@@ -24,15 +24,14 @@ pub(crate) struct ClusterStatus {
     nodes: Vec<NodeStatus>,
 }
 
-/// The status of one node. If the node does not answer, only `client_address`, `reachable` and `error` have a
-/// value.
+/// The status of one node. For an unreachable node, only `client_address`, `reachable` and `error` are set.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct NodeStatus {
     pub(crate) client_address: String,
-    /// Whether the node answered.
+    /// Whether the node responded.
     pub(crate) reachable: bool,
-    /// Why the node did not answer.
+    /// Why the node did not respond.
     pub(crate) error: Option<String>,
     pub(crate) role: Option<String>,
     pub(crate) term: Option<u64>,
@@ -49,7 +48,7 @@ pub(crate) struct NodeStatus {
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct LogStatus {
-    /// Number of calls of fdatasync.
+    /// Number of fdatasync calls.
     pub(crate) syncs: u64,
     /// Number of entries that the log has written.
     pub(crate) entries: u64,
@@ -121,7 +120,7 @@ impl Kvctl {
         Ok(())
     }
 
-    /// Like [`run`](Self::run), with a text as standard input.
+    /// Like [`run`](Self::run), but writes `input` to stdin.
     ///
     /// # Errors
     /// The same as for [`run`](Self::run).
@@ -133,7 +132,7 @@ impl Kvctl {
             command.spawn().with_context(|| format!("cannot start {}", self.program.display()))?;
         let mut stdin = child.stdin.take().expect("standard input is a pipe");
         let output = thread::scope(|scope| {
-            // The write fails only if kvctl ends early, and then its exit status tells why.
+            // Ignore write errors: they only occur if kvctl exits early, which its exit status will show.
             scope.spawn(move || stdin.write_all(input.as_bytes()));
             child.wait_with_output()
         })?;

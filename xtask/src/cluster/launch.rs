@@ -1,4 +1,4 @@
-//! Starts nodes and waits until they are ready. A failed launch stops its nodes again.
+//! Starts nodes and waits until they are ready.
 //!
 //! Invariant (own-starts): a failed launch stops the processes that it started, and no others.
 
@@ -10,7 +10,7 @@ use super::{Cluster, ClusterStatus, Lock, STATUS_TIMEOUT, STOP_LIMIT, Started};
 use crate::command;
 use crate::process::{Ending, POLL};
 
-/// Time limit of a launch.
+/// Launch timeout.
 const LIMIT: Duration = Duration::from_secs(20);
 /// Number of log lines to show after a failure.
 const LOG_LINES: usize = 15;
@@ -48,7 +48,7 @@ impl From<anyhow::Error> for Failure {
 }
 
 impl<'a> Launch<'a> {
-    /// Creates a launch and starts its time limit. Does not start a node yet.
+    /// Creates a launch without starting any nodes. The timeout runs from this call.
     pub(crate) fn new(cluster: &'a mut Cluster, lock: &'a Lock) -> Self {
         Self { cluster, lock, started: Vec::new(), end: Instant::now() + LIMIT }
     }
@@ -68,7 +68,7 @@ impl<'a> Launch<'a> {
         self.start_with(position, self.cluster.nodes[position].command(&kvd, &peers))
     }
 
-    /// Like [`start`](Self::start), with another command.
+    /// Like [`start`](Self::start), but runs a custom command.
     ///
     /// # Errors
     /// The errors of [`start`](Self::start).
@@ -80,7 +80,7 @@ impl<'a> Launch<'a> {
     /// Waits until `goal` is reached.
     ///
     /// # Errors
-    /// A process has ended, or the time limit has passed. The caller must then call [`abort`](Self::abort).
+    /// A process exited, or the launch timed out. The caller must then call [`abort`](Self::abort).
     pub(crate) fn wait(&mut self, goal: Goal) -> Result<ClusterStatus, Failure> {
         let kvctl = self.cluster.kvctl();
         loop {
@@ -180,7 +180,7 @@ impl Goal {
         }
     }
 
-    /// Returns the reason why the goal is not reached. Returns `None` if it is reached.
+    /// Explains why the goal has not been reached yet, or returns `None` if it has.
     pub(crate) fn missing(self, cluster: &Cluster, status: &ClusterStatus) -> Option<Failure> {
         let answers = |address: &str| status.of(address).is_some_and(|node| node.reachable);
         let needed = self.positions(cluster);
@@ -198,7 +198,7 @@ impl Goal {
     }
 }
 
-/// Why the node at `position` does not answer.
+/// Explains why the node at `position` is not responding.
 fn no_answer(cluster: &Cluster, status: &ClusterStatus, position: usize) -> String {
     let node = &cluster.nodes[position];
     if node.running().is_some_and(|process| process.is_frozen()) {

@@ -29,20 +29,20 @@ pub(crate) struct Node {
     dir: PathBuf,
     pub(crate) data_dir: PathBuf,
     pub(crate) log_file: PathBuf,
-    /// Further arguments of `kvd run`.
+    /// Extra arguments for `kvd run`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) flags: Vec<String>,
     /// The process that was started last. `None` after xtask has stopped it.
     pub(crate) process: Option<Process>,
 }
 
-/// A process that this call of xtask has started.
+/// A process started by this xtask invocation.
 #[derive(Debug)]
 pub(crate) struct Started {
     /// The index of the node in the cluster.
     pub(crate) position: usize,
     pub(crate) child: Child,
-    /// Length of the log file before the start, in bytes.
+    /// Size of the log file in bytes before the process started.
     pub(crate) log_start: u64,
 }
 
@@ -63,17 +63,17 @@ impl Node {
         }
     }
 
-    /// Whether the process of the node exists. A process that SIGSTOP has frozen counts too.
+    /// Whether the node's process exists, even if it is frozen by SIGSTOP.
     pub(crate) fn is_running(&self) -> bool {
         self.running().is_some()
     }
 
-    /// The process of the node, if it exists. A process that SIGSTOP has frozen counts too.
+    /// The node's process, if it exists, even if it is frozen by SIGSTOP.
     pub(crate) fn running(&self) -> Option<Process> {
         self.process.filter(|process| process.is_running())
     }
 
-    /// Creates the command `kvd run` of the node.
+    /// Builds the node's `kvd run` command.
     pub(crate) fn command(&self, kvd: &Path, join: &str) -> Command {
         let mut command = Command::new(kvd);
         command.args(["run", "--name", &self.name, "--dir"]).arg(&self.data_dir);

@@ -1,4 +1,4 @@
-//! `api`: checks that the public API of the library crates still contains the API of the last release.
+//! `api`: checks that the library crates' public API is backward compatible with the last release.
 //!
 //! `rustdoc` loads each crate's rustdoc JSON, and `exports` finds the public paths of its items. `facts` describes each
 //! item in lines of text, using `signatures` to format types. `listing` compares these lines with the released API in
@@ -43,7 +43,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let metadata = workspace::metadata(args.root.as_deref().unwrap_or_else(|| workspace::root()))?;
     let directory = metadata.workspace_root.join("xtask/api");
     let libraries = rustdoc::read(&metadata)?;
-    // A crate that has only a listing is gone. A crate without a listing is new.
+    // Take the union, to cover both removed crates (listing only) and new crates (no listing yet).
     let mut names = listed_crates(&directory)?;
     names.extend(libraries.iter().map(|library| library.package.name.clone()));
     let mut breaks = 0;

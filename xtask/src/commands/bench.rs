@@ -64,7 +64,7 @@ struct Load {
     p999_us: f64,
 }
 
-/// The counters of the cluster at one moment. `entries` and `syncs` are those of the leader's log.
+/// A sample of the cluster's counters. `entries` and `syncs` refer to the leader's log.
 #[derive(Clone, Copy, Debug, Default)]
 struct Counters {
     term: u64,
@@ -82,8 +82,7 @@ struct Measurement {
     /// The average number of entries per sync of the leader's log. `None` if there was no sync or the leader
     /// changed.
     entries_per_sync: Option<f64>,
-    /// The CPU time of all nodes for each operation, in microseconds. `None` if there was no
-    /// operation.
+    /// CPU time per operation in microseconds, summed over all nodes. `None` if there were no operations.
     cpu_us_per_operation: Option<f64>,
     leader_changed: bool,
 }
@@ -160,7 +159,7 @@ impl Counters {
     /// Reads the current counters.
     ///
     /// # Errors
-    /// No node leads, or a node is not running. Such a cluster is not measured.
+    /// There is no leader, or a node is down.
     fn read(cluster: &Cluster) -> Result<Self> {
         let mut cpu = Duration::ZERO;
         for node in &cluster.nodes {

@@ -56,9 +56,9 @@ simulator then runs seeds from 0 on until a check fails. If the bug is in a stor
 /// The results for one bug.
 struct BugResult<'a> {
     planted: &'a Planted,
-    /// The simulator's check that has detected the bug, and the number of seeds that the simulator needed.
+    /// The simulator check that detected the bug, and how many seeds it took.
     noticed: Option<(String, u64)>,
-    /// Whether no recorded seed has detected the bug.
+    /// Whether a full seed search was needed, because the recorded seed was absent or missed the bug.
     needed_search: bool,
     /// The length of the shortest path to a violation, if the state exploration (`explore`) has found one.
     steps: Option<usize>,
@@ -107,8 +107,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Returns for each bug the seed that detected it when [`TABLE`] was created. After a change of the code, a
-/// seed may no longer detect its bug.
+/// Maps each bug to the seed that detected it when [`TABLE`] was generated. Code changes can make a seed stale.
 fn seeds_of_table() -> Result<BTreeMap<String, u64>> {
     let path = workspace::root().join(TABLE);
     let table = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -120,7 +119,7 @@ fn seeds_of_table() -> Result<BTreeMap<String, u64>> {
     Ok(table.lines().filter_map(seed).collect())
 }
 
-/// Returns the check that detects the bug within these seeds, and the number of seeds until then.
+/// Simulates `seeds`. Returns the check that detected the bug, and how many seeds it took.
 fn simulate(copy: &Copy, planted: &Planted, seeds: Range<u64>) -> Result<Option<(String, u64)>> {
     let found = copy.simulator(planted, seeds).output().context("cannot start the simulator")?;
     Ok(String::from_utf8(found.stdout)?.lines().find_map(|line| {

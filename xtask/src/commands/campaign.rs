@@ -26,7 +26,7 @@ pub(crate) struct Args {
     only: Vec<Step>,
 }
 
-/// The searches come last, from `Consensus` on.
+/// A campaign step. Order matters: `Consensus` and all later variants are treated as random searches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Step {
     /// Known vulnerabilities of the dependencies
@@ -72,7 +72,7 @@ impl Step {
         format!("{self:?}").to_lowercase()
     }
 
-    /// Whether the commands take a number of seeds instead of a time, so that they need several rounds.
+    /// Whether the step takes a seed range rather than a duration, and so must be repeated until its time is up.
     const fn has_rounds(self) -> bool {
         matches!(self, Self::Consensus | Self::Nodes)
     }
@@ -123,7 +123,7 @@ impl Step {
         }
     }
 
-    /// Returns the commands that have failed.
+    /// Runs the step and returns the commands that failed.
     fn run(self, seed: u64, time: Duration, skips: &mut Skips) -> Result<Vec<String>> {
         let end = Instant::now() + time;
         let mut failed = Vec::new();
@@ -142,11 +142,11 @@ impl Step {
         Ok(failed)
     }
 
-    /// Prints the output of the command, and keeps its skips for the last lines. Returns whether it has succeeded.
+    /// Streams a command's output, collecting skipped checks for the summary. Returns whether it succeeded.
     fn follow(self, shell: Command, skips: &mut Skips) -> Result<bool> {
         let mut lacks_tests = false;
         let has_succeeded = command::lines(shell, |line| {
-            // A filter selects nothing after its test is renamed.
+            // Treat a run with no tests as a failure: the filter may refer to a test that was renamed.
             lacks_tests |= line.starts_with("0 passed");
             match skips::reason(line) {
                 Some(reason) => skips.add(&self.name(), reason),

@@ -1,4 +1,4 @@
-//! `chaos`: builds the programs, and runs a cluster of them under faults.
+//! `chaos`: builds the binaries and runs a cluster under fault injection.
 
 use std::ffi::OsString;
 use std::process::ExitCode;

@@ -1,7 +1,7 @@
 //! `test clients`: installs real etcd clients, and runs them in parallel, each against its own three-node cluster.
 //!
-//! `xtask/clients` contains a script for each client. The installed programs, the output of the
-//! scripts and the clusters are in the directory `clients` of the target directory.
+//! `xtask/clients` contains a script for each client. Installed tools, script output and cluster data go to `clients/`
+//! under the target directory.
 
 use std::env;
 use std::ffi::OsString;
@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::skips::{self, Skips};
 use crate::{command, parallel, workspace};
 
-/// The time limit of all clients together. The time for comparing kvd with etcd (`--seconds`) is extra.
+/// Timeout for the whole suite, excluding the time spent comparing kvd with etcd (`--seconds`).
 const LIMIT: Duration = Duration::from_mins(7);
 /// The number of clients that run at once.
 const WORKERS: usize = 3;
@@ -24,7 +24,7 @@ const WORKERS: usize = 3;
 const BASE_PORT: usize = 24101;
 /// Number of lines to show from the output of a failed client.
 const SHOWN_LINES: usize = 30;
-/// The exit code of a script that cannot run on this machine. Its last line has the reason.
+/// Exit code of a script that cannot run on this machine. Its last output line gives the reason.
 const EXIT_SKIPPED: i32 = 77;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -40,7 +40,7 @@ pub(crate) struct ClientArgs {
     seed: Option<u64>,
 }
 
-/// A client of etcd.
+/// An etcd client under test.
 struct Client {
     name: &'static str,
     /// The program that tests this client: a script in `xtask/clients`, or an installed program.
@@ -77,7 +77,7 @@ const CLIENTS: [Client; 26] = [
         program: "kubernetes_switch_test.py",
         needs: &["etcd-3.5", "kubernetes"],
     },
-    // Before 3.5.28, etcd lets each client raise alarms and move the leader.
+    // Needs a recent etcd: before 3.5.28, any client could raise alarms and transfer leadership.
     Client { name: "administration", program: "administration_test.py", needs: &["etcd-newest", "grpc"] },
     Client { name: "comparison", program: "comparison.py", needs: &["etcd-3.5"] },
     Client { name: "comparison-grpc", program: "comparison.py", needs: &["etcd-3.5", "grpc"] },
@@ -98,7 +98,7 @@ impl ClientArgs {
         names.iter().map(client).collect()
     }
 
-    /// The arguments of the script for the client.
+    /// Command-line arguments for the client's test script.
     fn options(&self, client: &Client) -> Vec<String> {
         let options = match client.name {
             "comparison" => vec![format!("--seconds={}", self.json_seconds())],
@@ -128,7 +128,7 @@ enum Outcome {
     Skipped(String),
 }
 
-/// The programs, the cluster and the ports of one running client.
+/// The environment that one client test runs in. `number` determines its ports.
 struct Worker<'a> {
     number: usize,
     /// The directory with the installed programs.
@@ -141,15 +141,15 @@ struct Worker<'a> {
 /// Runs the selected clients, and prints a line with the result of each. `bin_dir` contains `kvd` and
 /// `kvctl`.
 ///
-/// A client that cannot be installed is not an error, because the machine may have no access to the package
-/// registries. The last lines of the output then name the skipped client.
+/// A client that cannot be installed is reported as skipped rather than failed, because the machine may have no access to
+/// the package registries.
 pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     let selected = args.selected()?;
     let dir = workspace::target()?.join("clients");
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     command::run(Command::new(scripts().join("install.sh")).current_dir(&dir))?;
 
-    // An interrupted run leaves nodes that use the ports of the workers.
+    // Stop any nodes left over from an interrupted run, since they would still hold the workers' ports.
     for cluster in fs::read_dir(dir.join("clusters")).into_iter().flatten() {
         xtask(bin_dir, &cluster?.path(), &["cluster-down", "--wipe"])?;
     }
@@ -175,7 +175,7 @@ pub(crate) fn run(args: &ClientArgs, bin_dir: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Tests the images in containers. With `compiles`, the build stage of the Dockerfile compiles the programs.
+/// Tests the container images. If `compiles` is set, the binaries are compiled in the Dockerfile's build stage.
 pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
     let mut test = Command::new("python3");
     test.arg("-B").arg(scripts().join("images_test.py")).arg(bin_dir);
@@ -183,14 +183,14 @@ pub(crate) fn run_images(bin_dir: &Path, compiles: bool) -> Result<ExitCode> {
     command::status(test.args(compiles.then_some("--compile")))
 }
 
-/// Deletes and restores a Kubernetes namespace of 2,000 objects, in a store of 100,000.
+/// Deletes and restores a Kubernetes namespace of 2,000 objects, in a store holding 100,000 objects.
 pub(crate) fn run_undo(bin_dir: &Path) -> Result<ExitCode> {
     let mut test = Command::new("python3");
     test.arg("-B").arg(scripts().join("namespace_undo_test.py")).arg("--fill=100000").arg(bin_dir);
     command::status(test.args([installed("etcd-3.5")?, installed("kubernetes")?]))
 }
 
-/// Runs the preflight, migration and rollback tests that are too long for CI.
+/// Runs the preflight, migration and rollback tests that are too slow for CI.
 pub(crate) fn run_migration(bin_dir: &Path) -> Result<ExitCode> {
     let own = [bin_dir.to_owned(), installed("etcd-3.5")?, installed("etcd-3.4-server")?];
     let inherited = env::var_os("PATH").unwrap_or_default();
@@ -215,14 +215,14 @@ pub(crate) fn run_vm(bin_dir: &Path) -> Result<ExitCode> {
     command::status(test.arg(workspace::target()?.join("clients")))
 }
 
-/// Builds a release, and tests its files outside the repository.
+/// Builds the release artifacts and tests them outside the repository.
 pub(crate) fn run_installation() -> Result<ExitCode> {
     let mut test = workspace::command("python3");
     test.arg("-B").arg(scripts().join("installation_test.py"));
     command::status(test.args([workspace::target()?, installed("etcd-3.5")?]))
 }
 
-/// Installs a package of `install.sh`, and returns the directory of its programs.
+/// Installs a package with `install.sh` and returns its `bin` directory.
 fn installed(package: &str) -> Result<PathBuf> {
     let dir = workspace::target()?.join("clients");
     fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
@@ -230,7 +230,7 @@ fn installed(package: &str) -> Result<PathBuf> {
     Ok(dir.join(package).join("bin"))
 }
 
-/// Runs clusters in containers with a limited memory.
+/// Runs clusters in memory-limited containers.
 pub(crate) fn run_memory(bin_dir: &Path) -> Result<ExitCode> {
     command::status(Command::new("python3").arg("-B").arg(scripts().join("memory_test.py")).arg(bin_dir))
 }
@@ -244,13 +244,13 @@ impl Worker<'_> {
         let (port, bin_dir) = ((BASE_PORT + 10 * self.number).to_string(), self.bin_dir.to_string_lossy());
         xtask(self.bin_dir, &self.cluster, &["cluster-up", "--base-port", &port, "--bin-dir", &bin_dir])?;
         let outcome = self.run(client, options, end);
-        // The logs of the nodes stay after a failure.
+        // Keep the node logs after a failure.
         let wipe: &[&str] = if matches!(outcome, Ok(Outcome::Failed)) { &[] } else { &["--wipe"] };
         xtask(self.bin_dir, &self.cluster, &[&["cluster-down"], wipe].concat())?;
         outcome
     }
 
-    /// Runs a client until `end` at the latest, and prints its result.
+    /// Runs a client with the deadline `end`, and prints its result.
     fn run(&self, client: &Client, options: &[String], end: Instant) -> Result<Outcome> {
         let name = client.name;
         let log = self.dir.join(format!("{name}.log"));
@@ -307,8 +307,8 @@ fn scripts() -> PathBuf {
     workspace::root().join("xtask/clients")
 }
 
-/// Runs a command of xtask for the cluster in the directory `cluster`, and shows its output only if it fails. Uses the
-/// xtask in `bin_dir`, because a rebuild may have replaced the executable of the running process.
+/// Runs an xtask subcommand on the cluster directory `cluster`, showing its output only on failure. Uses the xtask in
+/// `bin_dir`, because a rebuild may have replaced the running executable.
 fn xtask(bin_dir: &Path, cluster: &Path, arguments: &[&str]) -> Result<()> {
     command::captured(Command::new(bin_dir.join("xtask")).args(arguments).arg("--dir").arg(cluster)).map(drop)
 }

@@ -64,7 +64,7 @@ pub(super) fn stop(cluster: &mut Cluster, lock: &Lock) -> Result<()> {
     Ok(())
 }
 
-/// Returns the index of the leader. Returns `None` if there is no leader or no node answers.
+/// Returns the leader's index, or `None` if there is no leader or no node responds.
 fn leader(cluster: &Cluster) -> Option<usize> {
     if !cluster.any_running() {
         return None;

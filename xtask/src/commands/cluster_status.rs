@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::cluster::{Location, STATUS_TIMEOUT, render};
 
-/// Exit status if no node leads.
+/// Exit status when there is no leader.
 const NO_LEADER: u8 = 3;
 
 #[derive(Debug, clap::Args)]

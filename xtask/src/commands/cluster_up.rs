@@ -89,7 +89,7 @@ fn is_quick(cluster: &Cluster) -> bool {
     cluster.bin_dir.ends_with(QUICK)
 }
 
-/// Returns the existing cluster in the directory, or describes a new one with the requested nodes.
+/// Loads the existing cluster, or plans a new one from the arguments.
 fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
     let nodes = args.nodes.unwrap_or(DEFAULT_NODES);
     let base_port = args.base_port.unwrap_or(DEFAULT_BASE_PORT);
@@ -134,7 +134,7 @@ fn programs(args: &Args, cluster: &Cluster) -> Result<PathBuf> {
     build::programs(match args {
         Args { release: true, .. } => "release",
         Args { debug: true, .. } => "debug",
-        // A restarted node gets the same build as the nodes that still run.
+        // Restart stopped nodes with the same build as those still running.
         _ if cluster.any_running() && cluster.bin_dir.ends_with("release") => "release",
         _ if cluster.any_running() && cluster.bin_dir.ends_with("debug") => "debug",
         _ => return build::tested_programs(build::TestBuild::Quick),

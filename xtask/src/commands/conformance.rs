@@ -1,7 +1,7 @@
 //! `test conformance`: runs the storage tests of Kubernetes' API server against `kvd`.
 //!
 //! `xtask/clients/install.sh` unpacks Go and the sources from Debian, and `kubernetes_server.go` replaces the tests'
-//! embedded etcd. The sources and the output of each test are in the directory `conformance` of the target directory.
+//! embedded etcd. The sources and test logs go to `conformance/` under the target directory.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ enum Outcome {
     Failed,
 }
 
-/// `bin_dir` contains `kvd`.
+/// Runs the suite against the `kvd` in `bin_dir`.
 pub(crate) fn run(bin_dir: &Path) -> Result<ExitCode> {
     let dir = workspace::target()?.join("conformance");
     let sources = Sources::install(&dir)?;
@@ -76,7 +76,7 @@ impl Sources {
         let server = sources.package("storage/etcd3/testserver").join("test_server.go");
         fs::copy(scripts.join("kubernetes_server.go"), &server)
             .with_context(|| format!("cannot write {}", server.display()))?;
-        // The tests need one file of this package. The others import most of client-go, which compiles for minutes.
+        // Keep only the file that the tests need. The rest import most of client-go, which takes minutes to compile.
         for file in files_in(&sources.package("util/flowcontrol"), ".go")? {
             if !file.ends_with("apf_context.go") {
                 fs::remove_file(&file).with_context(|| format!("cannot remove {}", file.display()))?;
@@ -89,7 +89,7 @@ impl Sources {
         self.0.join("usr/share/gocode/src/k8s.io/apiserver/pkg").join(name)
     }
 
-    /// The compiler, which uses only these sources.
+    /// Creates a `go` command that builds offline from the unpacked sources.
     fn go(&self) -> Command {
         let mut go = Command::new(self.0.join("go/bin/go"));
         let directories = [("GOROOT", "go"), ("GOPATH", "usr/share/gocode"), ("GOCACHE", "go-cache")];
@@ -129,7 +129,7 @@ fn test_name(line: &str) -> Option<&str> {
     (name.starts_with("Test") && parameter.contains("*testing.T)")).then_some(name)
 }
 
-/// Each test has its own process, because the tests change global feature gates.
+/// Runs one test in its own process, because the tests change global feature gates.
 fn run_test(mut test: Command, name: &str, log: &Path) -> Result<Outcome> {
     test.args(["-test.v", "-test.timeout", TEST_LIMIT, "-test.run", &format!("^{name}$")]);
     let output = test.output().with_context(|| format!("cannot start `{}`", command::typed(&test)))?;
@@ -138,7 +138,7 @@ fn run_test(mut test: Command, name: &str, log: &Path) -> Result<Outcome> {
     Ok(if output.status.success() { outcome(name, &text) } else { Outcome::Failed })
 }
 
-/// A process also succeeds if it has not run the test.
+/// Parses the result from the output, because the test binary exits with 0 even if the test never ran.
 fn outcome(name: &str, output: &str) -> Outcome {
     let reports = |word: &str| output.lines().any(|line| line.starts_with(&format!("--- {word}: {name} (")));
     match (reports("PASS"), reports("SKIP")) {

@@ -1,6 +1,6 @@
 //! `test packages`: packages the crates, installs kvd and kvctl from the `.crate` files, and tests a put and a get.
 //!
-//! The packages contain the working tree. They are unpacked outside the repository, so a missing file is noticed.
+//! The packages are built from the working tree and unpacked outside the repository, to catch missing files.
 
 use std::fmt::Write;
 use std::fs;
@@ -13,9 +13,9 @@ use anyhow::{Context, Result, ensure};
 use crate::scratch::{KillOnDrop, TemporaryDirectory, free_addresses};
 use crate::{command, workspace};
 
-/// The crates that have a program.
+/// The crates that contain a binary.
 const PROGRAMS: [&str; 2] = ["kv-service", "kv-client"];
-/// All crates have the version of the workspace.
+/// The version shared by all workspace crates.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(crate) fn run() -> Result<ExitCode> {
@@ -36,20 +36,20 @@ pub(crate) fn run() -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A temporary directory outside the repository, whose cargo settings must not apply. Removed on drop.
+/// A temporary directory, placed outside the repository to avoid inheriting its cargo config. Removed on drop.
 struct Directory(TemporaryDirectory);
 
 impl Directory {
     fn new(target: &Path) -> Result<Self> {
         let new = Self(TemporaryDirectory::new("packages", ".cargo")?);
         fs::create_dir_all(target).with_context(|| format!("cannot create {}", target.display()))?;
-        // Cargo verifies through a registry in the target directory, and caches its packages by path and version. The
-        // link gives that registry a new path in each run, and keeps the builds of the other dependencies.
+        // `cargo package` verifies against a local registry in the target directory, cached by path and version. A fresh
+        // symlink per run avoids stale packages while still reusing the compiled dependencies.
         symlink(target, new.0.join("target")).with_context(|| format!("cannot link {}", target.display()))?;
         Ok(new)
     }
 
-    /// All commands have the same flags, so that they share their builds. Users lack the flags of this repository.
+    /// Creates a cargo command. Flags are uniform to share builds, and `RUSTFLAGS` is cleared to match a user's build.
     fn cargo<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Command {
         let mut cargo = workspace::cargo(arguments);
         cargo.env("CARGO_TARGET_DIR", self.0.join("target")).env("RUSTFLAGS", "");
@@ -74,15 +74,15 @@ impl Directory {
 
     fn install(&self, name: &str, names: &[&str]) -> Result<()> {
         let dir = self.0.join(format!("{name}-{VERSION}"));
-        // Applies the patches to the lock file, and keeps the versions of all other dependencies.
+        // Apply the patches to the lock file without updating any other dependency.
         command::run(self.cargo(["update", "--workspace", "--quiet"]).current_dir(&dir))?;
         let lock = fs::read_to_string(dir.join("Cargo.lock")).context("cannot read the lock file")?;
-        // Some of the names belong to other people's crates in the registry.
+        // Verify that the patches took effect, since unrelated crates in the registry share some of our names.
         for ours in names {
             let from_registry = format!("name = \"{ours}\"\nversion = \"{VERSION}\"\nsource");
             ensure!(
                 !lock.contains(&from_registry),
-                "{name} uses {ours} from a registry (expected the package)"
+                "{name} uses {ours} from a registry instead of the locally built package"
             );
         }
         let mut install = self.cargo(["install", "--debug", "--locked", "--path", ".", "--root"]);
@@ -93,7 +93,7 @@ impl Directory {
 fn put_and_get(dir: &Path) -> Result<()> {
     let addresses = free_addresses(2)?;
     let (client, peer) = (addresses[0].as_str(), addresses[1].as_str());
-    // The programs read settings from the environment.
+    // Clear the environment, because kvd and kvctl read settings from it.
     let program = |name: &str| {
         let mut program = Command::new(dir.join("bin").join(name));
         program.env_clear().stdin(Stdio::null());

@@ -1,6 +1,6 @@
-//! `fuzz`: runs the parsers under libFuzzer, which mutates the inputs that reach new code.
+//! `fuzz`: runs coverage-guided fuzzing of the parsers with libFuzzer.
 //!
-//! cargo-fuzz only builds the programs of `xtask/fuzz`, because `cargo fuzz run` creates directories beside the sources.
+//! cargo-fuzz is only used to build the targets, because `cargo fuzz run` would create directories in the source tree.
 
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
@@ -12,12 +12,12 @@ use anyhow::{Context, Result};
 
 use crate::{command, workspace};
 
-/// The programs of `xtask/fuzz`.
+/// The fuzz targets in `xtask/fuzz`.
 pub(crate) const TARGETS: [&str; 6] = ["http2", "hpack", "certificates", "entries", "bbolt", "yaml"];
 
 const CARGO_FUZZ_VERSION: &str = "0.13.2";
 
-/// An input that needs more seconds or more memory is a finding.
+/// Per-input limits. Exceeding the timeout or the memory limit counts as a failure.
 const LIMITS: [&str; 3] = ["-max_len=8192", "-timeout=20", "-rss_limit_mb=2048"];
 
 #[derive(Debug, clap::Args)]
@@ -54,12 +54,12 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(code)
 }
 
-/// Never returns 0, which libFuzzer replaces by a random seed.
+/// Returns a random seed. It is never 0, which would tell libFuzzer to pick its own.
 pub(crate) fn fresh_seed() -> u32 {
     (RandomState::new().hash_one(0) as u32).max(1)
 }
 
-/// Returns the directory of the programs.
+/// Builds the fuzz targets and returns their directory.
 fn build(directory: &Path) -> Result<PathBuf> {
     let tool = directory.join(format!("cargo-fuzz-{CARGO_FUZZ_VERSION}"));
     let (cargo_fuzz, built) = (tool.join("bin/cargo-fuzz"), directory.join("build"));
@@ -68,24 +68,24 @@ fn build(directory: &Path) -> Result<PathBuf> {
         command::run(workspace::cargo(install).arg("--root").arg(&tool))?;
     }
     let host = workspace::host()?;
-    // cargo-fuzz has no `--locked`, and would rewrite an outdated lock file.
+    // Check the lock file first: cargo-fuzz has no `--locked` and would rewrite an outdated one.
     let mut fetch =
         workspace::cargo(["fetch", "--locked", "--manifest-path=xtask/fuzz/Cargo.toml", "--target", &host]);
     command::run(&mut fetch)?;
     let mut build = workspace::command(cargo_fuzz);
-    // The sanitizers need a nightly compiler.
+    // Disable the sanitizers, which need a nightly compiler.
     build.args(["build", "--dev", "--sanitizer=none", "--fuzz-dir=xtask/fuzz", "--target", &host]);
     command::run(build.arg("--target-dir").arg(&built))?;
     Ok(built.join(host).join("debug"))
 }
 
-/// Runs one target, and prints its result. Returns `false` after a finding.
+/// Runs one target and prints its result. Returns `false` if the fuzzer found a failure.
 fn fuzz(program: &Path, directory: &Path, seconds: NonZeroU32, seed: u32) -> Result<bool> {
     let (corpus, log) = (directory.join("corpus"), directory.join("log"));
     fs::create_dir_all(&corpus).with_context(|| format!("cannot create {}", corpus.display()))?;
     let mut fuzzer = Command::new(program);
     fuzzer.env("FUZZ_CORPUS", &corpus).arg(&corpus).args(LIMITS);
-    // By default, the inputs grow too slowly for a run of a few minutes.
+    // Grow inputs faster than the default, which is too slow for a run of a few minutes.
     fuzzer.arg("-len_control=10").args([format!("-max_total_time={seconds}"), format!("-seed={seed}")]);
     fuzzer.arg(format!("-artifact_prefix={}/", directory.display()));
     fuzzer.stderr(fs::File::create(&log).with_context(|| format!("cannot create {}", log.display()))?);
@@ -97,9 +97,9 @@ fn fuzz(program: &Path, directory: &Path, seconds: NonZeroU32, seed: u32) -> Res
         println!("no finding: {}", text.lines().rfind(|line| line.contains("\tDONE")).unwrap_or_default());
         return Ok(true);
     }
-    // Each line of progress starts with `#`.
+    // Print the log from the last progress line (prefixed with `#`) onwards.
     eprintln!("{}", text.rfind("\n#").map_or(&*text, |at| &text[at..]));
-    // After a stack overflow, libFuzzer cannot save the input.
+    // libFuzzer cannot save the input after a stack overflow, so fall back to suggesting the whole run.
     let repeat = match text.lines().find_map(|line| line.split_once("Test unit written to ")) {
         Some((_, input)) => command::typed(Command::new(program).args(LIMITS).arg(input)),
         None => command::typed(&fuzzer),

@@ -1,4 +1,4 @@
-//! `kill NODE`: kills the process of one node, as in a crash.
+//! `kill NODE`: kills a node's process to simulate a crash.
 
 use std::process::ExitCode;
 

@@ -1,6 +1,6 @@
-//! `test library`: builds the programs of the library guides outside the repository, and runs them as the guides do.
+//! `test library`: builds the library guides' example programs outside the repository, and runs them as documented.
 //!
-//! The crate depends on this repository through a git URL, so it uses the last commit and not the working tree.
+//! The examples depend on this repository through a git URL, so they use the last commit, not the working tree.
 
 mod database;
 mod sqlite_cluster;
@@ -23,7 +23,7 @@ const MAX_LINES: usize = 50;
 const MAX_CRATES: usize = 60;
 /// The number of payments. The leader is killed after a tenth of them.
 const PAYMENTS: u64 = 900;
-/// The time limit for each answer of the program.
+/// Timeout for each response from the example program.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn run() -> Result<ExitCode> {
@@ -67,13 +67,13 @@ pub(crate) fn run() -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The code blocks of a Markdown text that have this label.
+/// Extracts the Markdown code blocks whose info string is `label`.
 fn blocks<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
     let blocks = text.split("```").skip(1).step_by(2);
     blocks.filter_map(|block| block.strip_prefix(label)?.strip_prefix('\n')).collect()
 }
 
-/// A crate in the temporary directory, so that no setting of this repository applies. Dropping it removes the directory.
+/// A temporary crate, placed outside the repository to avoid inheriting its cargo config. Removed on drop.
 struct Crate {
     dir: TemporaryDirectory,
     target: PathBuf,
@@ -85,7 +85,7 @@ impl Crate {
         let new = Self { dir, target: workspace::target()?.join("library") };
         let package = format!("[package]\nname = \"{name}\"\nversion = \"0.1.0\"\nedition = \"2024\"\n");
         fs::write(new.dir.join("Cargo.toml"), format!("{package}\n{dependencies}"))?;
-        // The lock file keeps a new version of a dependency from changing the result.
+        // Copy the lock file so that new dependency releases cannot change the result.
         fs::copy(workspace::root().join("Cargo.lock"), new.dir.join("Cargo.lock"))?;
         Ok(new)
     }
@@ -96,14 +96,14 @@ impl Crate {
         cargo
     }
 
-    /// Counts the crates that `cargo build` builds, with the program itself.
+    /// Counts the crates that `cargo build` compiles, including this one.
     fn count_dependencies(&self) -> Result<usize> {
         let tree = command::output(&mut self.cargo(["tree", "--edges", "normal,build", "--prefix", "none"]))?;
         Ok(tree.lines().map(|line| line.trim_end_matches(" (*)")).collect::<BTreeSet<_>>().len())
     }
 }
 
-/// Runs the example whose replicas use the port of their application, as a crate of its own.
+/// Runs the `shared_port` example as a standalone crate. Its replicas share a port with the application.
 fn share_a_port(dependencies: &str) -> Result<()> {
     let root = workspace::root();
     let dependencies = dependencies.replace("REPOSITORY", &format!("file://{}", root.display()));
@@ -143,12 +143,12 @@ fn survive_a_killed_leader(bank: &Crate) -> Result<()> {
     replicas.push(start(3)?);
     replicas[1].expect(&format!("add {}", addresses[3]), "Ok(())")?;
     replicas[0].expect(&format!("remove {}", addresses[at]), "Ok(())")?;
-    // Two of three members remain, so the quorum needs the new member.
+    // Kill one of the three members, so that a quorum has to include the new member.
     drop(replicas.remove(0));
     replicas[1].expect("show", &format!("Ok(Bank({{\"ann\": {PAYMENTS}, \"bob\": 7}}))"))
 }
 
-/// Returns the first program with the lines that the guide adds for production.
+/// Returns `program` with the guide's production snippets inserted.
 fn extended(program: &str, guide: &str) -> Result<String> {
     let mut program = program.to_owned();
     for (label, before) in
@@ -162,7 +162,7 @@ fn extended(program: &str, guide: &str) -> Result<String> {
     Ok(program)
 }
 
-/// Runs the first program with the last release of the library, and replaces it by `source` with this one.
+/// Tests a rolling upgrade from the example built with the last library release to `source` built with the current one.
 fn share_a_cluster_with_the_last_release(bank: &Crate, dependencies: &str, source: &str) -> Result<()> {
     let repository = format!("file://{}\", rev = \"{}", workspace::root().display(), last_release());
     let released = Crate::new("released", &dependencies.replace("REPOSITORY", &repository))?;
@@ -180,7 +180,7 @@ fn share_a_cluster_with_the_last_release(bank: &Crate, dependencies: &str, sourc
     };
     let mut replicas = (0..3).map(|at| start(&old, at)).collect::<Result<Vec<_>>>()?;
     let mut balance = 0;
-    // The first replica returns to the last release in the end.
+    // Upgrade each replica, then roll the first one back.
     for (at, program) in [(0, &new), (1, &new), (2, &new), (0, &old)] {
         for replica in &mut replicas {
             balance += 1;
@@ -194,7 +194,7 @@ fn share_a_cluster_with_the_last_release(bank: &Crate, dependencies: &str, sourc
     Ok(())
 }
 
-/// Destroys all directories and continues from a backup. Then destroys two of three, and recovers the last one.
+/// Tests disaster recovery: restoring a backup after losing all three replicas, then recovering from a sole survivor.
 fn continue_after_disasters(bank: &Crate) -> Result<()> {
     let addresses = free_addresses(3)?;
     let (program, founders) = (bank.target.join("debug/bank"), addresses.join(","));
@@ -222,7 +222,7 @@ fn continue_after_disasters(bank: &Crate) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the program that was built last by `source`, on one replica after the other.
+/// Tests a rolling upgrade under load from the most recently built example to `source`.
 fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
     let (old, new) = (bank.dir.join("bank-1"), bank.target.join("debug/bank"));
     fs::copy(&new, &old)?;
@@ -277,11 +277,11 @@ fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
     Ok(())
 }
 
-/// A process of the program. Dropping it kills the process.
+/// A running instance of the example program. Killed on drop.
 struct Replica {
     child: KillOnDrop,
     answers: Receiver<String>,
-    /// Finishes when the process has ended.
+    /// The memory sampling thread, which returns the peak in bytes when the process exits.
     peak_memory: thread::JoinHandle<u64>,
 }
 
@@ -331,7 +331,8 @@ impl Replica {
     }
 }
 
-/// Returns the most anonymous memory that the process has had, in bytes. The kernel's own peak includes the mapped log.
+/// Polls a process until it exits, and returns its peak anonymous RSS in bytes. The kernel's high-water mark is
+/// unsuitable because it includes the memory-mapped log.
 fn sample_peak_memory(pid: u32) -> u64 {
     let sample = || {
         thread::sleep(Duration::from_millis(10));

@@ -1,8 +1,7 @@
-//! `outages`: measures how long writes stop when the leader fails.
+//! `outages`: measures how long writes stall when the leader fails.
 //!
-//! In each round, `kvctl bench` writes with 16 callers, and this command injects a [`Fault`] into the leader
-//! meanwhile. The outage is the longest time in which no write succeeded. All nodes are running again before
-//! the next round.
+//! Each round injects a [`Fault`] into the leader while `kvctl bench` is writing with 16 callers. The outage is the
+//! longest gap between successful writes. All nodes are brought back before the next round.
 
 use std::process::{Command, ExitCode, Stdio};
 use std::thread;
@@ -20,9 +19,9 @@ use crate::process::{POLL, Process};
 const CALLERS: &str = "16";
 /// The duration of a round's measurement in seconds. It must be longer than any outage.
 const SECONDS: &str = "2";
-/// The fault happens this long after the start of `kvctl bench`, which warms up for half a second.
+/// Delay between starting `kvctl bench` and injecting the fault. Includes the benchmark's half-second warm-up.
 const FAULT_AFTER: Duration = Duration::from_millis(900);
-/// The measurement fails unless the cluster has a leader and all nodes have caught up within this time.
+/// Timeout for electing a leader and letting all nodes catch up between rounds.
 const REPAIR_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
@@ -37,7 +36,7 @@ pub(crate) struct Args {
     location: Location,
 }
 
-/// A fault of the leader.
+/// A fault to inject into the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Fault {
     /// Its process is killed (SIGKILL)

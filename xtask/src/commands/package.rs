@@ -9,7 +9,7 @@ use anyhow::Result;
 use crate::command::output;
 use crate::{build, command, installation, notices, workspace};
 
-/// Files of `kv-service/deploy` and their places in the package.
+/// Files in `kv-service/deploy`, and their destination paths in the package.
 const FILES: [(&str, &str); 6] = [
     ("kvd.service", "usr/lib/systemd/system/kvd.service"),
     ("sysusers.conf", "usr/lib/sysusers.d/kvd.conf"),
@@ -24,7 +24,7 @@ pub(crate) fn run() -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether this machine has the programs that build and install packages.
+/// Whether dpkg is usable on this machine.
 pub(crate) fn is_possible() -> bool {
     Command::new("dpkg-query").args(["--show", "libc6"]).output().is_ok_and(|output| output.status.success())
 }
@@ -36,7 +36,7 @@ pub(crate) fn for_users(programs: &Path) -> Result<PathBuf> {
     pack(&directory, "xz")
 }
 
-/// Like [`for_users`], without the slow steps.
+/// Like [`for_users`], but skips the licence notices and compression to save time.
 pub(crate) fn for_tests(programs: &Path) -> Result<PathBuf> {
     let directory = programs.join("package");
     fill(programs, &directory)?;
@@ -53,7 +53,7 @@ fn fill(programs: &Path, directory: &Path) -> Result<PathBuf> {
     Ok(tree)
 }
 
-/// `compression` is a value for `dpkg-deb -Z`.
+/// Builds the `.deb` file. `compression` is passed to `dpkg-deb -Z`.
 fn pack(directory: &Path, compression: &str) -> Result<PathBuf> {
     let tree = directory.join("tree");
     let package = directory.join(describe(&tree)?);
@@ -63,7 +63,7 @@ fn pack(directory: &Path, compression: &str) -> Result<PathBuf> {
     Ok(package)
 }
 
-/// Writes the metadata of the package. Returns the name of its file.
+/// Writes the package metadata and returns the `.deb` file name.
 fn describe(tree: &Path) -> Result<String> {
     // Use `~` for pre-releases, because Debian sorts 0.2.0~rc.1 before 0.2.0.
     let version = env!("CARGO_PKG_VERSION").replace('-', "~");

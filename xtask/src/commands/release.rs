@@ -12,10 +12,10 @@ use crate::{build, command, installation, notices, workspace};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The files of `kv-service/deploy` that the archive has beside the programs.
+/// Files from `kv-service/deploy` to include in the archive.
 const DEPLOY: [&str; 4] = ["kvd.service", "kvd.toml", "sysusers.conf", "Dockerfile"];
 
-/// The targets of the Dockerfile, and the names of their images.
+/// Dockerfile targets and their image names.
 const IMAGES: [(&str, &str); 2] = [("kvd", "kvd"), ("etcd", "kvd-etcd")];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -48,7 +48,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     let has_package = !args.without.contains(&Part::Package);
     let has_images = !args.without.contains(&Part::Images);
-    // The build takes minutes, so a missing tool must show before it.
+    // Check for missing tools up front, because the build takes minutes.
     ensure!(
         !has_package || package::is_possible(),
         "the package needs dpkg: use Debian, or add --without package"
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
             "`docker info` failed: start Docker, or add --without images"
         );
     }
-    // The directory gets its name when it is complete.
+    // Build in a staging directory, and rename it once it is complete.
     let directory = workspace::target()?.join("release-files");
     let unfinished = directory.with_extension("part");
     installation::fresh(&unfinished)?;
@@ -88,7 +88,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the archive into `directory`, and returns its contents beside it.
+/// Writes the tarball to `directory`. Returns the path of the unpacked tree, which is left next to it.
 fn archive(programs: &Path, directory: &Path) -> Result<PathBuf> {
     let name = format!("kvd-{VERSION}-linux-{ARCH}");
     let tree = directory.join(&name);

@@ -9,7 +9,8 @@ use anyhow::{Context, Result};
 use crate::seeded_bugs::copy::Copy;
 use crate::{build, command, help};
 
-/// The simulator seeds of `cargo xtask test --slow`. They reach every coverage mark several times. `cargo xtask sim` runs more.
+/// Simulator seeds for `cargo xtask test --slow`: fewer than `cargo xtask sim` runs, but enough to hit every coverage
+/// mark several times.
 const TESTED_SEEDS: &str = "0..300";
 
 /// The simulator seeds to run with raft-log and raft-snapshot instead of simulated storage. They take about
@@ -56,12 +57,12 @@ pub(crate) fn explore(args: &Args) -> Result<ExitCode> {
     run("explore", help::EXPLORE, &without_obsolete(args))
 }
 
-/// Removes `--no-symmetry`. The exploration always merges symmetric states, and finds the same violations.
+/// Strips the obsolete `--no-symmetry` flag. Symmetry reduction is always on and does not hide any violations.
 fn without_obsolete(args: &Args) -> Args {
     let mut arguments = args.arguments.clone();
     arguments.retain(|argument| argument != "--no-symmetry");
     if arguments != args.arguments {
-        eprintln!("warning: --no-symmetry has no effect; symmetric states count as one");
+        eprintln!("warning: --no-symmetry has no effect; symmetric states are always merged");
     }
     Args { arguments }
 }

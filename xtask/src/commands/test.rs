@@ -24,8 +24,8 @@ use crate::commands::{package, sim};
 use crate::scratch::TemporaryDirectory;
 use crate::{command, help, parallel, workspace};
 
-/// How many tests run at once in addition to one per core. Most tests wait for disks, sockets and timeouts. They share
-/// one disk, so this number does not grow with the core count.
+/// Extra concurrent tests on top of one per core, since most tests spend their time waiting for I/O or timeouts. This
+/// does not scale with the core count, because all tests share one disk.
 const WAITING_TESTS: usize = 4;
 
 #[derive(Debug, clap::Args)]
@@ -71,7 +71,7 @@ impl Args {
         })
     }
 
-    /// Whether the selected tests can start programs and examples. Unit tests and doctests start none.
+    /// Whether the selected tests may spawn binaries or examples. Unit tests and doctests never do.
     fn needs_programs(&self) -> bool {
         let has = |prefix: &str| {
             self.arguments.iter().take_while(|word| *word != "--").any(|word| word.starts_with(prefix))
@@ -122,9 +122,9 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     }
 
     let (timed, others): (Vec<_>, Vec<_>) = tests.into_iter().partition(Test::is_timed);
-    // The simulations use all cores, so real nodes running at the same time would time out.
+    // Run tests with real nodes separately: the simulations saturate all cores and would make them time out.
     let (mut with_nodes, others): (Vec<_>, Vec<_>) = others.into_iter().partition(Test::starts_nodes);
-    // Opening every release's data takes longest, and would otherwise run alone at the end.
+    // Start the slow `releases` tests first, so that they do not end up running alone at the end.
     with_nodes.sort_by_key(|test| !test.title().contains(" releases::"));
     let shows_output = ["--nocapture", "--no-capture", "--show-output"].iter().any(|option| args.has(option))
         || env::var_os("RUST_TEST_NOCAPTURE").is_some_and(|value| value != "0");
@@ -147,7 +147,7 @@ fn test_workspace(args: &Args) -> Result<ExitCode> {
     Ok(if summary.is_success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Builds what the selected tests start. Returns the environment variables that tell the tests where it is.
+/// Builds the binaries that the selected tests spawn. Returns environment variables with their paths.
 fn build_programs(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, PathBuf)>> {
     if !args.needs_programs() {
         return Ok(Vec::new());
@@ -162,8 +162,8 @@ fn build_programs(args: &Args, bin_dir: &Path) -> Result<Vec<(&'static str, Path
     Ok(variables)
 }
 
-/// Creates the command that selects the tests of these crates, or of all if there are none. A script ignores the
-/// other crates of the build.
+/// Creates the `cargo test` command for `packages`, or for all crates if it is empty. Cargo may build other crates too,
+/// but `test-programs.sh` filters out their tests.
 fn cargo_test(build: TestBuild, packages: &[String]) -> Result<Command> {
     let known: Vec<_> =
         workspace::metadata(workspace::root())?.packages.into_iter().map(|package| package.name).collect();

@@ -33,7 +33,7 @@ use crate::{command, workspace};
 /// The client ports of the first node, and of the node that is restored from a backup.
 const BASE_PORT: u16 = 24301;
 const RESTORED_PORT: u16 = 24311;
-/// The time limit of each step that waits for the cluster.
+/// Timeout for each step that waits on the cluster.
 const LIMIT: Duration = Duration::from_mins(1);
 
 /// The directories with `kvd` and `kvctl`.
@@ -54,7 +54,7 @@ pub(crate) fn releases() -> impl Iterator<Item = String> {
     values.map(|value| value.get_name().to_owned())
 }
 
-/// `new` contains the `kvd` and the `kvctl` to which the test upgrades.
+/// Tests upgrading from the release `from` to the binaries in the directory `new`.
 pub(crate) fn run(from: Release, new: &Path) -> Result<ExitCode> {
     let dir = workspace::target()?.join("upgrade");
     let programs = Programs { old: &release::build(from.commit(), &dir)?, new };
@@ -70,7 +70,7 @@ pub(crate) fn run(from: Release, new: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Upgrades without a trial.
+/// Tests a regular upgrade, as opposed to a trial upgrade that can be rolled back.
 fn test(dir: &Path, programs: Programs<'_>) -> Result<()> {
     let Programs { old, new } = programs;
     let mut nodes = Nodes::plan(&dir.join("cluster"), 3, BASE_PORT, Flags::Kvd)?;
@@ -100,7 +100,7 @@ fn check_cluster(nodes: &Nodes, programs: Programs<'_>, data: &Data, written: &[
     let pairs = until("all nodes have the same keys", || data::of_all_nodes(new, &nodes.addresses()))?;
     written.iter().try_for_each(|writes| writes.check(&pairs))?;
     data.check_history(&nodes.kvctl(old))?;
-    // The status fails if the hashes of the nodes differ.
+    // `kvctl status` fails if the nodes' state hashes differ.
     nodes.kvctl(new).run(&["status"])?;
     data.check(&nodes.kvctl(old))
 }
@@ -121,7 +121,7 @@ fn replace_nodes(nodes: &mut Nodes, writers: &Writers, program: Program<'_>) -> 
     for position in 0..nodes.addresses().len() {
         write_under(nodes, position, "before")?;
         nodes.stop(position)?;
-        // The other nodes compact their logs meanwhile, so the node needs a snapshot from one of them.
+        // Write enough to make the other nodes compact their logs, so that this node must catch up from a snapshot.
         data::fill(&nodes.kvctl(program.bin_dir), &format!("without-n{}", position + 1))?;
         nodes.start(program)?;
         write_under(nodes, position, "after")?;

@@ -16,7 +16,7 @@ use crate::{build, command, workspace};
 /// The environment variable with the name of the enabled bug.
 const CHOICE: &str = "SEEDED_BUG";
 
-/// A copy has its own version. Otherwise cargo would take its build results for those of the original.
+/// Appended to each copied crate's version, so that cargo does not confuse its artifacts with the original's.
 const VERSION_SUFFIX: &str = "+seeded";
 
 /// The built copy of the crates.
@@ -26,7 +26,7 @@ pub(crate) struct Copy {
     programs: PathBuf,
 }
 
-/// A bug, and the crate that has it.
+/// A bug and the crate it belongs to.
 #[derive(Debug)]
 pub(crate) struct Planted {
     home: &'static str,
@@ -37,7 +37,7 @@ impl Copy {
     /// Copies the crates to the target directory, inserts all bugs, and builds the examples `sim` and `explore`.
     ///
     /// # Errors
-    /// An edit of a catalogue does not match the source, or the copy cannot be written or built.
+    /// A catalogue edit does not match the source, or the copy cannot be written or built.
     pub(crate) fn build() -> Result<Self> {
         Self::of(&CRATES, "seeded-raft", "build", &["--example", "sim", "--example", "explore"])
     }
@@ -60,7 +60,7 @@ impl Copy {
         command::echo(&build);
         let built = build.stderr(Stdio::inherit()).output().context("cannot start cargo")?;
         ensure!(built.status.success(), "cannot build {}: see the errors above", directory.display());
-        // The next build of the originals replaces the examples in the target directory.
+        // Copy the executables out, because the next regular build would overwrite them.
         for message in
             serde_json::Deserializer::from_slice(&built.stdout).into_iter::<serde_json::Value>().flatten()
         {
@@ -118,7 +118,7 @@ fn copy_workspace(crates: &[&str], bugs: &[Planted], directory: &Path) -> Result
     let mut links = vec!["README.md".to_owned(), "docs".to_owned()];
     for name in workspace::metadata(root)?.packages.into_iter().map(|package| package.name) {
         if crates.contains(&name.as_str()) {
-            // An earlier copy can have a link here, through which the bugs would reach the original.
+            // Remove any symlink left by an earlier run, or the bugs would be written into the original sources.
             if directory.join(&name).is_symlink() {
                 fs::remove_file(directory.join(&name))
                     .with_context(|| format!("cannot unlink {name} in {}", directory.display()))?;

@@ -1,5 +1,5 @@
-//! Inserts seeded bugs into source code. Each edited place becomes a `match` with one arm for each
-//! bug, and one for the original code.
+//! Inserts seeded bugs into source code. Each edit site becomes a `match` with one arm per bug and one for the original
+//! code.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -45,11 +45,10 @@ impl Compact {
     }
 }
 
-/// Adds a `match` for each edited place to a source file. `edits` contains each edit with the
-/// number of its bug.
+/// Returns `source` with a `match` at each edit site. `edits` holds `(bug number, edit)` pairs.
 ///
 /// # Errors
-/// The code of an edit is not in the file, or is there more than once, or two edits overlap.
+/// An edit does not match the file exactly once, or two edits overlap.
 pub(crate) fn plant(source: &str, edits: &[(usize, &Edit)]) -> Result<String, Fault> {
     let compact = Compact::new(source);
     let mut places: BTreeMap<(usize, usize), Vec<(usize, &Edit)>> = BTreeMap::new();

@@ -91,7 +91,7 @@ pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
     findings
 }
 
-/// The top-level modules and programs of a crate, each with one of its files.
+/// A crate's top-level modules and binaries, each paired with a source file to report findings against.
 fn modules(tree: &Tree, package: &str) -> BTreeSet<(String, String)> {
     let mut seen = BTreeSet::new();
     let mut modules = BTreeSet::new();

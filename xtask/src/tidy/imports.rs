@@ -1,7 +1,7 @@
 //! Checks the imports between a crate's modules: they follow the layers in ARCHITECTURE.md, and form no cycle.
 //!
-//! Among top-level modules, every cycle is forbidden. Further down, a cycle among siblings is forbidden if it includes
-//! two directories. A module and its parent may always use each other.
+//! Cycles between top-level modules are always forbidden. A cycle between nested sibling modules is forbidden only if at
+//! least two of them are directories (have submodules). A module and its parent may always use each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +12,10 @@ use super::{Finding, Tree};
 /// The path of a module from the crate's root, such as `["tidy", "imports"]`.
 type Module = Vec<String>;
 
-/// Maps each pair of importing and imported module to the file and line of the first such import.
+/// Maps each `(importer, imported)` pair to the file and line of its first import.
 type Imports<'a> = BTreeMap<(Module, Module), (&'a str, usize)>;
 
-/// There are no circular imports in any library or program.
+/// Checks that no library or binary has import cycles.
 pub(crate) fn import_cycles(tree: &Tree) -> Vec<Finding> {
     let roots = tree.rust().filter_map(|(file, _)| {
         let (directory, name) = file.path.rsplit_once('/')?;
@@ -24,7 +24,7 @@ pub(crate) fn import_cycles(tree: &Tree) -> Vec<Finding> {
     roots.collect::<BTreeSet<_>>().iter().flat_map(|root| cycles(tree, root)).collect()
 }
 
-/// No top-level module imports from a later row of its crate's table in ARCHITECTURE.md.
+/// Checks that no top-level module imports from a layer listed after its own in ARCHITECTURE.md.
 pub(crate) fn layer_order(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for package in &tree.packages {
@@ -48,7 +48,7 @@ fn modules(tree: &Tree, root: &str) -> BTreeSet<Module> {
     tree.rust().filter_map(|(file, _)| Some(module(inside(root, &file.path)?))).collect()
 }
 
-/// Finds the cycles in the library or program whose root module is in the directory `root`.
+/// Finds the cycles in the library or binary rooted in the directory `root`.
 fn cycles(tree: &Tree, root: &str) -> Vec<Finding> {
     let modules = modules(tree, root);
     let imports = sibling_imports(tree, root, &modules);
@@ -60,7 +60,7 @@ fn cycles(tree: &Tree, root: &str) -> Vec<Finding> {
         imports.keys().map(|(from, _)| from).filter(|from| counts(from)).collect();
     let mut findings = Vec::new();
     for ((from, to), (path, line)) in imports.iter().filter(|((from, _), _)| counted.contains(from)) {
-        // Of two modules in a cycle, only the first in alphabetical order gets a finding.
+        // Avoid duplicates by reporting a pair of modules only against the one that sorts first.
         let mut later = counted.iter().filter(|other| **other > from);
         if let Some(other) =
             later.find(|other| reaches(&imports, to, other) && reaches(&imports, other, from))
@@ -76,7 +76,7 @@ fn cycles(tree: &Tree, root: &str) -> Vec<Finding> {
     findings
 }
 
-/// The path of a file in the directory `root`. The programs in `bin/` are not part of the library around them.
+/// Returns `path` relative to `root`. Excludes `bin/`, since binaries are not part of the enclosing library.
 fn inside<'a>(root: &str, path: &'a str) -> Option<&'a str> {
     path.strip_prefix(root).filter(|inside| !inside.starts_with("bin/"))
 }
@@ -111,7 +111,7 @@ fn reaches(imports: &Imports<'_>, from: &Module, to: &Module) -> bool {
     false
 }
 
-/// The module of a file, given its path in the root directory. The root of the crate has an empty module path.
+/// Converts a file path relative to the source root into a module path, which is empty for the crate root.
 fn module(inside: &str) -> Module {
     let path = inside.trim_end_matches(".rs").trim_end_matches("/mod");
     let is_root = path == "lib" || path == "main";

@@ -1,4 +1,4 @@
-//! The rule about links: a link in a document points to an existing file, directory or heading.
+//! Checks that documentation links point to an existing file, directory or heading.
 
 use super::{Finding, Tree};
 
@@ -17,7 +17,7 @@ pub(crate) fn links(tree: &Tree) -> Vec<Finding> {
         .collect()
 }
 
-/// The file, line and target of each `runbook` annotation that names no section of the manual.
+/// The file, line and target of each `runbook` annotation that points to a missing section of the manual.
 fn broken_runbooks(tree: &Tree) -> impl Iterator<Item = (&str, usize, &str)> {
     let text = tree.file(ALERTS).map_or("", |file| &file.text);
     (1..).zip(text.lines()).filter_map(|(number, line)| {
@@ -64,7 +64,7 @@ fn resolve(from: &str, path: &str) -> String {
     parts.join("/")
 }
 
-/// Returns the anchor of a heading, or of a line `<a id="…"></a>`, which keeps a released link working.
+/// Returns the anchor defined by a heading or by an `<a id="…"></a>` line (used to keep old links working).
 fn anchor(line: &str) -> Option<String> {
     if let Some(rest) = line.strip_prefix("<a id=\"") {
         return rest.strip_suffix("\"></a>").map(str::to_owned);

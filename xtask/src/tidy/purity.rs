@@ -1,4 +1,4 @@
-//! The rule about purity: raft-core does no I/O and gets time and randomness as parameters.
+//! Checks that raft-core stays pure: it does no I/O, and takes time and randomness as parameters.
 
 use super::tokens::NamePath;
 use super::{Finding, Tree};
@@ -8,7 +8,7 @@ const SHELLS: [&str; 3] = ["node", "fs", "testing"];
 
 /// Names that no Rust path (`a::b`) in raft-core may contain, and what to do instead.
 const NAMES: [(&str, &str); 9] = [
-    ("tokio", "use it in module node"),
+    ("tokio", "use it only in the node module"),
     ("async", "take inputs and return effects; only the node module may wait"),
     ("await", "take inputs and return effects; only the node module may wait"),
     ("Instant", "take crate::time::Time as a parameter"),
@@ -52,7 +52,7 @@ fn impurity(path: &NamePath) -> Option<(String, &'static str)> {
     {
         return Some((
             format!("std::{module}"),
-            "use raft-core's fs module, the Transport trait, or module node",
+            "use raft-core's fs module, the Transport trait, or the node module",
         ));
     }
     let named = |(name, _): &&(&str, _)| segments.contains(name);

@@ -5,11 +5,10 @@ use super::{Finding, Tree};
 const MAX_FILE_LINES: usize = 600;
 const MAX_FUNCTION_LINES: usize = 70;
 
-/// Every Rust file can be split into tokens. The other rules ignore files for which this is not
-/// possible.
+/// Reports Rust files that cannot be tokenised, since the other rules silently skip them.
 pub(crate) fn lexes(tree: &Tree) -> Vec<Finding> {
     let broken = tree.files.iter().filter(|file| file.path.ends_with(".rs") && file.rust.is_none());
-    broken.map(|file| Finding::new(&file.path, 1, "is not valid Rust; see the error of rustc")).collect()
+    broken.map(|file| Finding::new(&file.path, 1, "is not valid Rust; run rustc for details")).collect()
 }
 
 /// Every file has at most [`MAX_FILE_LINES`] lines.
@@ -17,7 +16,7 @@ pub(crate) fn file_length(tree: &Tree) -> Vec<Finding> {
     let lengths = tree.rust().map(|(file, _)| (file, file.text.lines().count()));
     let long = lengths.filter(|(_, lines)| *lines > MAX_FILE_LINES);
     let what =
-        |lines| format!("{lines} lines (at most {MAX_FILE_LINES}); move one of its concepts to its own file");
+        |lines| format!("{lines} lines (at most {MAX_FILE_LINES}); split it into smaller modules");
     long.map(|(file, lines)| Finding::new(&file.path, MAX_FILE_LINES + 1, what(lines))).collect()
 }
 
@@ -30,7 +29,7 @@ pub(crate) fn function_length(tree: &Tree) -> Vec<Finding> {
             let lines = function.through - function.from + 1;
             if lines > MAX_FUNCTION_LINES {
                 let what = format!(
-                    "{} has {lines} lines (at most {MAX_FUNCTION_LINES}); move its steps to functions",
+                    "{} has {lines} lines (at most {MAX_FUNCTION_LINES}); split it into smaller functions",
                     function.name
                 );
                 findings.push(Finding::new(&file.path, function.from, what));

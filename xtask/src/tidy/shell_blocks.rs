@@ -1,8 +1,8 @@
-//! The rule about shell blocks in documents: a block that moves, deletes or overwrites files is safe to paste.
+//! Checks that shell blocks in the docs are safe to paste if they move, delete or overwrite files.
 //!
 //! An interactive shell continues after a failed command, and expands an unset variable to nothing. `set -eu` would close
-//! the reader's terminal, so such a block must be one `&&` chain, and check each variable with `${NAME:?}`. The rule
-//! cannot tell whether a second run is harmless.
+//! the reader's terminal on an error, so these blocks must instead be a single `&&` chain and guard each variable with
+//! `${NAME:?}`. The rule does not check that a block is safe to run twice.
 
 use super::{Finding, Tree};
 
@@ -63,7 +63,7 @@ fn blocks(text: &str) -> Vec<Vec<Line<'_>>> {
 }
 
 fn is_destructive(code: &str) -> bool {
-    // Elsewhere, `install` is a subcommand of a package manager.
+    // Match `install` only as a command, not as a package manager's subcommand.
     let installs = code.starts_with("install ") || code.contains("sudo install ");
     installs || code.split([' ', '(', '\'', '"']).any(|word| DESTRUCTIVE.contains(&word))
 }

@@ -34,7 +34,7 @@ pub(crate) struct Function {
     pub(crate) through: usize,
 }
 
-/// A file without its items under `#[cfg(test)]`.
+/// A file with its `#[cfg(test)]` items removed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shipped {
     pub(crate) stream: TokenStream,
@@ -42,7 +42,7 @@ pub(crate) struct Shipped {
     pub(crate) test_modules: Vec<String>,
 }
 
-/// Removes the items that only tests compile.
+/// Removes test-only items.
 pub(crate) fn shipped(stream: TokenStream) -> Shipped {
     let mut kept = Shipped::default();
     let mut rest = stream.into_iter().peekable();
@@ -100,8 +100,8 @@ fn is_cfg_test(attribute: &Group) -> bool {
     }
 }
 
-/// Skips further attributes and one item, through its body or its semicolon. If the item is `mod name;`,
-/// returns the name.
+/// Skips any remaining attributes and the next item, including its body or semicolon. Returns the name if the item is
+/// `mod name;`.
 fn skip_item(rest: &mut Peekable<IntoIter>) -> Option<String> {
     let mut words = Vec::new();
     for token in rest {

@@ -1,5 +1,4 @@
-//! Loads the input of the rules: the text files of a workspace, and its manifests as cargo reads
-//! them.
+//! Loads what the tidy rules inspect: a workspace's text files and cargo metadata.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -32,12 +31,12 @@ pub(crate) struct SourceFile {
 /// A Rust file, split into tokens.
 #[derive(Debug)]
 pub(crate) struct Rust {
-    /// Whether only tests or benches compile the file.
+    /// Whether the file is compiled only for tests or benches.
     pub(crate) is_test: bool,
     /// All tokens of the file.
     pub(crate) tokens: Vec<Token>,
     pub(crate) functions: Vec<Function>,
-    /// The tokens without the items that only tests compile.
+    /// The code with test-only items removed.
     pub(crate) shipped: Code,
     test_modules: Vec<String>,
 }
@@ -54,7 +53,7 @@ const SKIPPED_DIRECTORIES: [&str; 2] = [".git", ".kv"];
 const SUFFIXES: [&str; 9] = ["rs", "py", "toml", "md", "lock", "sh", "json", "txt", "yaml"];
 const SCRIPTS: [&str; 5] = [".ci/deny", ".ci/docker", ".ci/install", ".ci/run", ".ci/skips"];
 
-/// Whether a directory contains no sources. Cargo's `target` is beside a manifest; elsewhere, a module can have that name.
+/// Whether to skip a directory. `target` is skipped only next to a `Cargo.toml`, since elsewhere it may be a module.
 fn is_skipped(directory: &Path) -> bool {
     if directory.ends_with("target") {
         return directory.with_file_name("Cargo.toml").exists();

@@ -113,7 +113,7 @@ fn is_program(path: &str) -> bool {
             .any(|program| inside.starts_with(program))
 }
 
-/// The repository contains no paths of a particular machine and no host names of package registries.
+/// The repository contains no machine-specific paths or package registry host names.
 pub(crate) fn banned_text(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for file in tree.files.iter().filter(|file| file.path != "Cargo.lock") {
@@ -143,6 +143,6 @@ pub(crate) fn lock_file(tree: &Tree) -> Vec<Finding> {
     };
     let sources = file.text.lines().enumerate().filter(|(_, line)| line.starts_with("source = "));
     let foreign = sources.filter(|(_, line)| *line != PACKAGE_SOURCE);
-    let what = "the package is not from crates.io; use one from there";
+    let what = "the package is not from crates.io; use a version published there";
     foreign.map(|(number, _)| Finding::new(&file.path, number + 1, what)).collect()
 }

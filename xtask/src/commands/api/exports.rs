@@ -1,16 +1,15 @@
-//! Finds every path by which a user can import an item. Follows re-exports, also into other crates of the
-//! workspace.
+//! Finds every public import path of each item, following re-exports across workspace crates.
 
 use rustdoc_types::{Crate, Id, Item, ItemEnum, ItemKind, Use};
 
 use super::rustdoc::Library;
 
-/// The thing that a path names.
+/// The item that a path resolves to.
 #[derive(Clone, Copy)]
 pub(super) enum Export<'a> {
     /// An item of the workspace, with the crate that defines it.
     Own(&'a Crate, &'a Item),
-    /// An item of a dependency, with its name there.
+    /// An item from a dependency, with its name in that dependency.
     Foreign(&'a str),
 }
 
@@ -27,7 +26,7 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    /// Adds the contents of a module. Skips a module inside itself, because its paths never end.
+    /// Adds a module's contents. Skips cyclic re-exports, which would produce infinitely many paths.
     fn module(&mut self, prefix: &str, docs: &'a Crate, module: &'a Item, outer: &[&'a Item]) {
         let Some(outer) = enter(outer, module) else { return };
         for (name, export) in self.names(docs, module, &[]) {
@@ -39,7 +38,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// The public names in a module or an enum. `outer` contains the modules whose globs lead here.
+    /// The public names in a module or enum. `outer` is the chain of glob imports so far, for cycle detection.
     fn names(&self, docs: &'a Crate, parent: &'a Item, outer: &[&'a Item]) -> Vec<(&'a str, Export<'a>)> {
         let Some(outer) = enter(outer, parent) else { return Vec::new() };
         let ids = match &parent.inner {
@@ -59,7 +58,7 @@ impl<'a> Walk<'a> {
                 _ => names.extend(item.name.as_deref().map(|name| (name, Export::Own(docs, item)))),
             }
         }
-        // An explicit name hides the same name from a glob.
+        // An explicit name shadows a glob import of the same name.
         globbed.retain(|&(name, export)| {
             !names.iter().any(|&(other, hider)| name == other && export.namespace() == hider.namespace())
         });
@@ -91,7 +90,7 @@ fn enter<'a>(outer: &[&'a Item], item: &'a Item) -> Option<Vec<&'a Item>> {
 }
 
 impl Export<'_> {
-    /// Items in different namespaces can have the same name.
+    /// The item's Rust namespace. Names only shadow each other within a namespace.
     fn namespace(self) -> &'static str {
         let Self::Own(_, item) = self else { return "types" };
         match item.inner.item_kind() {

@@ -128,7 +128,7 @@ impl<'a> Facts<'a> {
         format!("struct{}", self.text.generics(&structure.generics))
     }
 
-    /// The fields of an exhaustive variant are part of its fact, so a new field changes the fact.
+    /// Describes a variant. If it is exhaustive, the fact lists its fields, so adding one is reported as breaking.
     fn variant(&mut self, path: &str, variant: &'a Variant, is_open: bool) -> String {
         let field = |item: &Item| match &item.inner {
             ItemEnum::StructField(type_) => self.text.type_(type_),
@@ -167,7 +167,7 @@ impl<'a> Facts<'a> {
         if trait_.is_dyn_compatible {
             self.add(path, "dyn-compatible");
         }
-        // The facts of a type of this crate already contain its implementations.
+        // Skip impls for this crate's own types, which are already recorded under the type.
         for item in self.items(&trait_.implementations) {
             if let ItemEnum::Impl(block) = &item.inner
                 && block.blanket_impl.is_none()
@@ -197,7 +197,7 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// The fact of a method contains the bounds of its block, because they restrict the callers.
+    /// Records an inherent impl's items, each with the impl block's bounds, since those restrict callers too.
     fn inherent_impl(&mut self, path: &str, block: &'a Impl) {
         let (generics, type_) = (&block.generics, self.text.type_(&block.for_));
         let (parameters, conditions) =

@@ -16,7 +16,7 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    /// Reads a listing. The listing of a crate that has no release is empty.
+    /// Reads a listing. An unreleased crate has no file and yields an empty listing.
     pub(super) fn load(path: PathBuf) -> Result<Self> {
         let text = match fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
@@ -60,7 +60,7 @@ impl Listing {
     }
 }
 
-/// Says what has become of a missing fact. Returns `None` if the change breaks no user.
+/// Describes how a released fact was changed or removed. Returns `None` if the change is not breaking.
 fn describe(fact: &str, released: &BTreeSet<String>, current: &BTreeSet<String>) -> Option<String> {
     let (path, old) = fact.split_once(' ').unwrap_or((fact, ""));
     let prefix = format!("{path} ");
@@ -72,7 +72,7 @@ fn describe(fact: &str, released: &BTreeSet<String>, current: &BTreeSet<String>)
     };
     let added = names(new).difference(&names(old)).copied().collect::<Vec<_>>().join(", ");
     match kind(old) {
-        // A required item may get a default.
+        // Giving a required item a default is not a breaking change.
         "requires" if added.is_empty() => None,
         "requires" => Some(format!("new required item: {added} in the trait {path}")),
         "exhaustive" if !added.is_empty() => {
@@ -82,7 +82,7 @@ fn describe(fact: &str, released: &BTreeSet<String>, current: &BTreeSet<String>)
     }
 }
 
-/// Distinguishes the facts that one path can have.
+/// Classifies a fact, so that the old and new facts for a path can be paired up.
 fn kind(fact: &str) -> &'static str {
     let kinds = ["exhaustive", "requires", "impl", "dyn-compatible"];
     kinds.into_iter().find(|kind| fact.starts_with(kind)).unwrap_or("definition")

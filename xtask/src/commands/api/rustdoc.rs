@@ -1,4 +1,4 @@
-//! Makes rustdoc describe the library crates as JSON, and reads the result.
+//! Generates and loads the rustdoc JSON for the library crates.
 
 use std::fs;
 
@@ -17,7 +17,7 @@ pub(super) struct Library<'a> {
     pub(super) docs: Crate,
 }
 
-/// Documents all libraries with all features. Cargo shares the checked dependencies with `cargo doc`.
+/// Runs rustdoc on all libraries with all features, sharing dependency artifacts with a plain `cargo doc`.
 pub(super) fn read(metadata: &Metadata) -> Result<Vec<Library<'_>>> {
     let mut doc = workspace::cargo(["doc", "--workspace", "--lib", "--no-deps", "--all-features"]);
     doc.current_dir(&metadata.workspace_root);

@@ -1,7 +1,7 @@
 //! Writes types, generics and signatures as text.
 //!
-//! The text names a type by its last segment and omits the names of parameters. So it stays the same when a
-//! definition moves or a parameter is renamed.
+//! Types are named by their last path segment and parameter names are omitted, so moving a definition or renaming a
+//! parameter does not change the output.
 
 use rustdoc_types::{
     Abi, AssocItemConstraint, AssocItemConstraintKind, Crate, Function, FunctionHeader, FunctionSignature,
@@ -13,7 +13,7 @@ use rustdoc_types::{
 #[derive(Clone, Copy)]
 pub(super) struct Signatures<'a>(pub(super) &'a Crate);
 
-/// Joins `parts` and puts them between `open` and `close`. Returns an empty text if there are no parts.
+/// Joins `parts` and wraps them in `open` and `close`. Returns an empty string if there are no parts.
 pub(super) fn list(open: &str, parts: impl Iterator<Item = String>, close: &str) -> String {
     let text = join(parts, ", ");
     if text.is_empty() { text } else { format!("{open}{text}{close}") }
@@ -23,7 +23,7 @@ pub(super) fn join(parts: impl Iterator<Item = String>, separator: &str) -> Stri
     parts.collect::<Vec<_>>().join(separator)
 }
 
-/// Returns `word` if `condition` holds, and otherwise an empty text.
+/// Returns `word` if `condition` holds, or an empty string otherwise.
 pub(super) const fn when(condition: bool, word: &str) -> &str {
     if condition { word } else { "" }
 }
@@ -71,14 +71,14 @@ impl Signatures<'_> {
         }
     }
 
-    /// Uses the name of the definition, so that an import under another name changes nothing.
+    /// Formats a path using the item's original name, so that import aliases do not affect the output.
     pub(super) fn path(self, path: &Path) -> String {
         let defined = self.0.paths.get(&path.id).and_then(|summary| summary.path.last());
         let name = defined.unwrap_or(&path.path).rsplit("::").next().unwrap_or_default();
         format!("{name}{}", self.arguments(path.args.as_deref()))
     }
 
-    /// Returns `prefix` and the sorted bounds, or an empty text if there are no bounds.
+    /// Returns `prefix` and the sorted bounds, or an empty string if there are no bounds.
     pub(super) fn bounds(self, prefix: &str, bounds: &[GenericBound]) -> String {
         let mut bounds: Vec<_> = bounds.iter().map(|bound| self.bound(bound)).collect();
         bounds.sort();

@@ -24,7 +24,7 @@ const DEFAULT_SECONDS: u32 = 10;
 const DEFAULT_ROUNDS: u32 = 3;
 const DEFAULT_MEGABYTES: u32 = 600;
 
-/// Each load takes a minute, and another one beside noise.
+/// Kept short, because each load takes a minute, plus another minute with the noisy client.
 const DEFAULT_LOADS: &str = "put,get";
 
 /// `--loads` accepts this name as an alias of [`Row::Kubernetes`].
@@ -97,7 +97,7 @@ impl GrpcArgs {
         self.etcd.is_some() || self.distance || self.turns
     }
 
-    /// Returns the chosen rows in the order of the output.
+    /// Returns the selected rows in output order.
     fn rows(&self) -> Vec<Row> {
         let all = self.rows.is_empty() && self.loads.is_empty();
         let implied = |row: Row| match row {
@@ -113,7 +113,7 @@ impl GrpcArgs {
         self.loads.iter().map(String::as_str).filter(|&load| load != KUBERNETES_LOAD).collect()
     }
 
-    /// Returns the etcd binary, which is installed unless `--etcd` names a file.
+    /// Returns the etcd binary given with `--etcd`, or installs the default one.
     fn etcd(&self, tools: &Tools) -> Result<PathBuf> {
         match &self.etcd {
             Some(Some(file)) => Ok(file.clone()),
@@ -121,7 +121,7 @@ impl GrpcArgs {
         }
     }
 
-    /// Returns the directory of kvd, and its version. Builds kvd only without `--bin-dir`.
+    /// Returns kvd's directory and version. Builds kvd unless `--bin-dir` is given.
     fn kvd(&self) -> Result<(PathBuf, String)> {
         let directory = self.bin_dir.clone().map_or_else(|| build::programs("release"), Ok)?;
         let version = version(Command::new(directory.join("kvd")).arg("--version"));
@@ -140,7 +140,7 @@ pub(super) fn run(args: &GrpcArgs, seconds: Option<u32>) -> Result<ExitCode> {
 
 fn distance(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
     command::run(Command::new("unshare").args(["--mount", "--net", "ip", "link", "set", "lo", "up"]))
-        .context("--distance needs iproute2, and root with the right to create namespaces")?;
+        .context("--distance needs iproute2, and root with permission to create namespaces")?;
     let python = tools.grpc_python()?;
     let etcd = args.etcd(tools)?;
     let etcd_version = version(Command::new(&etcd).arg("--version"))
@@ -170,7 +170,7 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
     let (seconds, rounds) = (seconds.unwrap_or(DEFAULT_SECONDS), args.rounds.unwrap_or(DEFAULT_ROUNDS));
     let mut shared = vec![format!("--rounds={rounds}"), format!("--seconds={seconds}")];
     let mut versions = Vec::new();
-    // The other programs come before kvd, so that an error appears before the long build.
+    // Set up the other tools first, so that any error is reported before the slow kvd build.
     version(Command::new("openssl").arg("version"))
         .context("install openssl, which is needed to create certificates")?;
     if !args.kvd_only {
@@ -202,7 +202,7 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
     Ok(status)
 }
 
-/// Installs what the rows of the table need, and returns the command that measures them.
+/// Installs the tools that `rows` need, and returns the command that runs those benchmarks.
 fn table(
     args: &GrpcArgs,
     rows: &[Row],

@@ -8,14 +8,14 @@ use anyhow::{Context, Result, ensure};
 use crate::machine::Machine;
 use crate::{command, workspace};
 
-/// With this time for each contender, a run takes about a minute.
+/// Measurement time per contender, chosen so that a full run takes about a minute.
 const DEFAULT_SECONDS: u32 = 3;
 
-/// The type of the file system tmpfs, see statfs(2).
+/// The magic number of tmpfs; see statfs(2).
 const TMPFS: rustix::fs::FsWord = 0x0102_1994;
 
 pub(super) fn run(seconds: Option<u32>) -> Result<ExitCode> {
-    // The logs of the replicas are in the target directory too, because the temporary directory is often in memory.
+    // Keep the Raft logs in the target directory too, because the temporary directory is often a tmpfs.
     let target = workspace::target()?.join("peers");
     let shown = command::shown(&target);
     fs::create_dir_all(&target).with_context(|| format!("cannot create {shown}"))?;

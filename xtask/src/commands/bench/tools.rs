@@ -11,10 +11,10 @@ use crate::{command, workspace};
 /// The directory in which `install.sh` unpacks Debian's newest etcd.
 const NEWEST_ETCD: &str = "etcd-newest";
 
-/// The target directory of the load programs, which `install.sh` also uses.
+/// Cargo target directory for the load generators, shared with `install.sh`.
 const RUST_TARGET: &str = "rust-target";
 
-/// The directory with the installed programs, which `test clients` shares.
+/// The directory where tools are installed, shared with `test clients`.
 pub(super) struct Tools(PathBuf);
 
 impl Tools {
@@ -50,16 +50,16 @@ impl Tools {
         version(Command::new("strace").arg("-V")).context(advice).map(drop)
     }
 
-    /// Builds the load program that uses the etcd-client crate.
+    /// Builds the load generator based on the etcd-client crate.
     pub(super) fn etcd_load(&self) -> Result<PathBuf> {
         self.install(&["bench", "etcd-load"])?;
-        let advice = "the etcd-client crate needs protoc and its standard definitions: \
+        let advice = "the etcd-client crate needs protoc and its standard .proto files: \
                       install them, or use --rows without puts, one-put and slow-disk";
         self.installed("rust", advice)?;
         Ok(self.0.join(RUST_TARGET).join("release/etcd-load"))
     }
 
-    /// Builds the load program with the minimal client, without the server.
+    /// Builds the load generator based on the minimal gRPC client, without compiling the server.
     pub(super) fn grpc_bench(&self) -> Result<PathBuf> {
         let (package, target) = (workspace::root().join("xtask/grpc-bench"), self.0.join(RUST_TARGET));
         fs::copy(workspace::root().join("Cargo.lock"), package.join("Cargo.lock"))

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use super::{Crate, blocks, sqlite_cluster};
 use crate::{command, workspace};
 
-/// The rule that the check must name, and the replacements in `notes.rs` that break it.
+/// Seeded bugs: the rule that the conformance check must report, and the edits to `notes.rs` that violate it.
 const MISTAKES: [(&str, &[(&str, &str)]); 5] = [
     (
         "AtomicApply",

@@ -1,5 +1,5 @@
-//! Runs three processes of the guide's SQLite service with mutual TLS: through kills, a member replacement, a rolling
-//! upgrade and a restore.
+//! Runs a three-node cluster of the guide's SQLite service over mutual TLS, and tests crashes, member replacement, a
+//! rolling upgrade and a restore.
 //!
 //! Each command appends a unique number to one note, so the note shows every lost or repeated command.
 
@@ -89,7 +89,7 @@ impl Cluster<'_> {
         (0..3).try_for_each(|at| self.start(binary, at))
     }
 
-    /// Returns the responses that the process has printed.
+    /// Kills a replica and returns its unread responses.
     fn kill(&mut self, at: usize) -> Vec<String> {
         let Replica { child, answers, peak_memory } = self.replicas.remove(at);
         drop(child);
@@ -106,7 +106,7 @@ impl Cluster<'_> {
         bail!("no replica is the leader")
     }
 
-    /// Kills a replica while all three execute commands.
+    /// Kills and restarts a replica while all three are executing commands.
     fn restart_under_load(&mut self, victim: usize, binary: &Path) -> Result<()> {
         let mut sent = Vec::new();
         for replica in &mut self.replicas {
@@ -125,7 +125,8 @@ impl Cluster<'_> {
                 let response =
                     if at == victim { of_victim.next() } else { Some(self.replicas[at].answer()?) };
                 let Some(response) = response else {
-                    // The process executes one command at a time, so it has not begun the later ones.
+                    // Only this command was in flight: the killed process ran them one at a time and never started the
+                    // rest.
                     self.uncertain.insert(number);
                     break;
                 };
@@ -153,7 +154,7 @@ impl Cluster<'_> {
         self.start(binary, 2)?;
         self.change_members(&format!("replace {0} {0}", self.addresses[2]))?;
         self.verify()?;
-        // The quorum now needs the new member.
+        // Restart another replica, so that a quorum has to include the new member.
         self.restart_under_load(0, binary)
     }
 
@@ -173,7 +174,7 @@ impl Cluster<'_> {
         self.verify()
     }
 
-    /// Restores a backup beside a database that has since lost a row.
+    /// Takes a backup, deletes a row, and checks that restoring over the existing database brings the row back.
     fn restore(&mut self, binary: &Path) -> Result<()> {
         let backup = self.dir.join("notes.backup");
         let saved = self.replicas[1].ask(&format!("backup {}", backup.display()))?;

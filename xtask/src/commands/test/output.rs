@@ -1,4 +1,4 @@
-//! Adds up the results of the tests, for the last lines of the output.
+//! Collects test results for the final summary.
 
 use std::fmt;
 use std::process::Command;
@@ -30,7 +30,7 @@ impl Summary {
     pub(super) fn run_cargo(&mut self, test: Command) -> Result<()> {
         let mut heading = String::new();
         let has_succeeded = command::lines(test, |line| {
-            // Cargo also announces programs that do not run, so a heading waits for the output of its program.
+            // Hold each heading back until output follows, because cargo also prints one for binaries that are not run.
             if line.starts_with("     Running ") || line.starts_with("   Doc-tests ") {
                 heading = format!("{line}\n");
                 return;

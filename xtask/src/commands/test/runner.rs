@@ -19,7 +19,7 @@ use crate::{command, parallel, skips};
 /// How often to report that a test is still running.
 const SLOW: Duration = Duration::from_mins(2);
 
-/// One test of a test program.
+/// One test in a test binary.
 #[derive(Debug)]
 pub(super) struct Test {
     /// The directory of the crate.
@@ -34,7 +34,7 @@ pub(super) struct Test {
 pub(super) enum Outcome {
     Passed,
     Failed,
-    /// The test, or a part of it, has not run for these reasons.
+    /// The test was fully or partly skipped, for these reasons.
     Skipped(Vec<String>),
 }
 
@@ -46,7 +46,7 @@ pub(super) struct Runner<'a> {
     pub(super) shows_output: bool,
 }
 
-/// Lists the selected tests of the programs that `test-programs.sh` has recorded.
+/// Lists the selected tests in the binaries recorded by `test-programs.sh`.
 pub(super) fn list(recorded: &str) -> Result<Vec<Test>> {
     let mut tests = Vec::new();
     for line in recorded.split_terminator("\0\n") {
@@ -87,21 +87,21 @@ impl Test {
         self.dir.ends_with("kv-service") && program.starts_with("it-")
     }
 
-    /// The crate and the name.
+    /// The crate name followed by the test name.
     pub(super) fn title(&self) -> String {
         format!("{} {}", self.dir.file_name().unwrap_or_default().display(), self.name)
     }
 }
 
 impl Runner<'_> {
-    /// Runs `workers` tests at once, and prints a line for each. The outcomes have the order of the tests.
+    /// Runs `workers` tests at a time, printing a line for each. Returns the outcomes in input order.
     pub(super) fn run(&self, tests: &[Test], workers: usize) -> Result<Vec<Outcome>> {
         parallel::map(tests, workers, |worker, test| self.run_one(worker, test)).into_iter().collect()
     }
 
     fn run_one(&self, worker: usize, test: &Test) -> Result<Outcome> {
         let title = test.title();
-        // A pipe would stay open as long as any process that the test has left behind.
+        // Capture output in a file, because a child process leaked by the test would keep a pipe open.
         let path = self.scratch.join(format!("{worker}.log"));
         let log = File::create(&path).with_context(|| format!("cannot write {}", path.display()))?;
         let mut process = Command::new(&test.program);
@@ -131,7 +131,7 @@ impl Runner<'_> {
     }
 }
 
-/// Calls `job`, and names the test whenever it has run for another [`SLOW`].
+/// Runs `job`, printing a "still running" notice at intervals of [`SLOW`].
 fn with_notices<T>(title: &str, job: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
         let (_running, ended) = mpsc::channel::<()>();
@@ -146,7 +146,7 @@ fn with_notices<T>(title: &str, job: impl FnOnce() -> T) -> T {
 
 impl Outcome {
     fn of(has_succeeded: bool, output: &str) -> Self {
-        // A process can also exit with 0 before its test has ended.
+        // Check the output too, because a process can exit with 0 before its test finishes.
         let has_passed = has_succeeded && output.contains("test result: ok. 1 passed");
         let panics: Vec<_> = output.split(" panicked at ").skip(1).collect();
         let is_skip = |panic: &&str| panic.lines().nth(1).and_then(skips::reason).is_some();

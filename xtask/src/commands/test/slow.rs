@@ -12,7 +12,7 @@ fn matches(entry: &str, title: &str) -> bool {
     if entry.ends_with("::") { title.starts_with(entry) } else { title == entry }
 }
 
-/// `title` is the crate and the name of a test.
+/// Whether a test is listed as slow. `title` is the crate name followed by the test name.
 pub(super) fn is_slow(title: &str) -> bool {
     entries().any(|entry| matches(entry, title))
 }

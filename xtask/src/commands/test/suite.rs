@@ -56,7 +56,7 @@ pub(super) struct SuiteArgs {
     from: Option<upgrade::Release>,
 }
 
-/// The released flags that select a suite.
+/// Hidden flags that select a suite, kept for backward compatibility.
 #[derive(Debug, clap::Args)]
 struct Aliases {
     #[arg(long, hide = true, group = "any_suite", num_args = 0.., require_equals = true, value_delimiter = ',')]

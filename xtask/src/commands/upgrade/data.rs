@@ -1,4 +1,4 @@
-//! The data that the old cluster gets before the upgrade: keys, history, a lease, users and roles.
+//! Test data loaded into the old cluster before the upgrade: keys, history, a lease, users and roles.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ const QUERIES: [&str; 4] = ["get data/ --prefix", "lease keys a1", "user list", 
 /// Keys with their values.
 pub(super) type Pairs = BTreeMap<String, String>;
 
-/// The answers of the old cluster.
+/// The old cluster's responses to [`QUERIES`], used as the baseline.
 pub(super) struct Data {
     answers: Vec<String>,
     /// The revision of the first value of `data/history`.
@@ -38,18 +38,18 @@ impl Data {
         Ok(Self { answers: answers(kvctl)?, revision: first["mod_revision"].to_string() })
     }
 
-    /// Expects the current answers from now on.
+    /// Makes the current responses the new baseline.
     pub(super) fn refresh(&mut self, kvctl: &Kvctl) -> Result<()> {
         self.answers = answers(kvctl)?;
         Ok(())
     }
 
-    /// A restored backup can lack the history, so this check is separate.
+    /// Checks that an old revision is readable. Separate from `check`, because a restored backup may have no history.
     pub(super) fn check_history(&self, kvctl: &Kvctl) -> Result<()> {
         kvctl.expect(&["get", "data/history", "--rev", &self.revision], "first")
     }
 
-    /// Compares the answers with those of the old cluster.
+    /// Compares the current responses with the baseline.
     pub(super) fn check(&self, kvctl: &Kvctl) -> Result<()> {
         for ((query, old), new) in QUERIES.iter().zip(&self.answers).zip(answers(kvctl)?) {
             ensure!(new == *old, "kvctl {query}: found\n{new}\nexpected\n{old}");
@@ -58,9 +58,9 @@ impl Data {
     }
 }
 
-/// Checks that the password of a reader works.
+/// Checks that `user` can authenticate with the test password and read a key.
 pub(super) fn check_login(kvctl: &Kvctl, user: &str) -> Result<()> {
-    // An unoptimised node needs seconds to hash a password.
+    // Use a long timeout, because an unoptimised build takes seconds to hash a password.
     let get = ["--user", user, "--password-file", "/dev/stdin", "--timeout", "1m", "get", "data/history"];
     let value = kvctl.run_with_input(&get, PASSWORD)?;
     ensure!(value.trim_end() == "second", "{user} read {value:?}, expected \"second\"");
@@ -74,7 +74,7 @@ pub(super) fn fill(kvctl: &Kvctl, prefix: &str) -> Result<()> {
     kvctl.run_with_input(&["shell", "--timeout", "30s"], &script).map(drop)
 }
 
-/// Reads the keys that each node has itself. Fails if the nodes differ.
+/// Reads each node's local copy of the keys. Fails if the copies differ.
 pub(super) fn of_all_nodes(bin_dir: &Path, addresses: &[String]) -> Result<Pairs> {
     #[derive(Deserialize)]
     struct Pair {

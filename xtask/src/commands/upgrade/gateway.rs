@@ -17,7 +17,7 @@ pub(super) fn put(address: &str, key: &str, value: &str) -> Result<()> {
     Ok(())
 }
 
-/// Reads a key linearizably. A missing key has the empty value.
+/// Reads a key linearizably. Returns an empty value if the key does not exist.
 pub(super) fn value_of(address: &str, key: &str) -> Result<Vec<u8>> {
     let reply = call(address, "kv/range", &json!({ "key": BASE64_STANDARD.encode(key) }))?;
     let value = reply["kvs"][0]["value"].as_str().unwrap_or_default();
@@ -40,7 +40,7 @@ pub(super) fn add_user(address: &str, name: &str, password: &str, role: &str) ->
     Ok(())
 }
 
-/// Returns the file that etcd's call `Snapshot` sends.
+/// Downloads a snapshot through etcd's `Snapshot` RPC.
 pub(super) fn snapshot(address: &str) -> Result<Vec<u8>> {
     let mut file = Vec::new();
     for part in Deserializer::from_slice(&send(address, "POST /v3/maintenance/snapshot", "{}")?).into_iter() {
@@ -61,7 +61,7 @@ fn call(address: &str, path: &str, request: &Value) -> Result<Value> {
     serde_json::from_slice(&reply).with_context(|| format!("{path}: {}", String::from_utf8_lossy(&reply)))
 }
 
-/// Returns the body of a successful reply. Uses HTTP/1.0, so that the reply has no chunks and ends with the connection.
+/// Sends a request and returns the body of a 200 response. Uses HTTP/1.0, so the body is unchunked and ends at EOF.
 fn send(address: &str, target: &str, body: &str) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(LIMIT))?;

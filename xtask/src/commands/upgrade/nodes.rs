@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, Goal, Kvctl, Launch, Location, Lock, Node, STATUS_
 use crate::command;
 use crate::scratch::KillOnDrop;
 
-/// Small limits, so that a short test has many segments and snapshots.
+/// Low thresholds, so that even a short test produces many segments and snapshots.
 const VARIABLES: [(&str, &str); 4] = [
     ("KV_SNAPSHOT_BYTES", "32KiB"),
     ("KV_SNAPSHOT_EVERY", "64"),
@@ -19,14 +19,14 @@ const VARIABLES: [(&str, &str); 4] = [
     ("KV_LOG_SEGMENT", "64KiB"),
 ];
 
-/// The command line with which the nodes run.
+/// Whether the nodes are started with `kvd run` or `kvd etcd`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flags {
     Kvd,
     Etcd,
 }
 
-/// The `kvd` of a directory, with or without `--upgrade-trial`.
+/// The `kvd` binary to run, and whether to enable `--upgrade-trial`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Program<'a> {
     pub(super) bin_dir: &'a Path,
@@ -43,7 +43,7 @@ impl<'a> Program<'a> {
     }
 }
 
-/// Dropping the cluster stops its nodes, and keeps their files.
+/// The test cluster. Dropping it stops the nodes but keeps their files.
 pub(super) struct Nodes {
     cluster: Cluster,
     lock: Lock,
@@ -51,7 +51,7 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Describes a new cluster in `dir`. Stops and removes the cluster of an earlier run.
+    /// Plans a new cluster in `dir`, after stopping and removing any cluster left by an earlier run.
     pub(super) fn plan(dir: &Path, count: u16, base_port: u16, flags: Flags) -> Result<Self> {
         let lock = Location::at(dir).lock()?;
         for node in Cluster::load(dir)?.iter().flat_map(|earlier| &earlier.nodes) {
@@ -60,7 +60,7 @@ impl Nodes {
         let cluster = Cluster::plan(dir, count, base_port, Path::new(""));
         for node in &cluster.nodes {
             if let Some(taken) = node.taken_ports().first() {
-                bail!("{taken}: stop it");
+                bail!("{taken}: stop that process");
             }
             node.remove_directory()?;
         }
@@ -111,11 +111,12 @@ impl Nodes {
         Ok(())
     }
 
-    /// Checks that `program` refuses to start a stopped node, gives this reason, and changes no file.
+    /// Checks that `program` refuses to start the stopped node, prints `reason`, and leaves its files untouched.
     pub(super) fn expect_refusal(&self, position: usize, program: Program<'_>, reason: &str) -> Result<()> {
         let node = &self.cluster.nodes[position];
         let (mut command, copy) = (self.command(node, program), node.data_dir.with_extension("copy"));
-        // A stop can interrupt the removal of compacted segments, which each start completes.
+        // Delete compacted segments left behind at shutdown. kvd removes them at startup, which would fail the diff
+        // below.
         command::run(Command::new("find").arg(&node.data_dir).args(["-name", "*.seg.tmp", "-delete"]))?;
         command::run(Command::new("cp").arg("-r").args([&node.data_dir, &copy]))?;
         let mut kvd = KillOnDrop(command.stderr(Stdio::piped()).spawn()?);
@@ -129,7 +130,7 @@ impl Nodes {
         Ok(std::fs::remove_dir_all(copy)?)
     }
 
-    /// Creates the only node from a backup, and starts it.
+    /// Restores a single-node cluster from a backup and starts it.
     pub(super) fn restore(&mut self, bin_dir: &Path, backup: &Path, keeps_history: bool) -> Result<()> {
         let node = &self.cluster.nodes[0];
         let mut kvd = Command::new(bin_dir.join("kvd"));

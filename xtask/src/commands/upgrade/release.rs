@@ -1,4 +1,4 @@
-//! Builds the programs of a release from the git history.
+//! Builds a past release's binaries from the git history.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 
 use crate::{command, workspace};
 
-/// A release whose clusters can be upgraded node by node.
+/// A release from which a rolling upgrade is supported.
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
 pub(crate) enum Release {
     #[value(name = "0.1.1")]
@@ -25,7 +25,7 @@ pub(crate) enum Release {
 }
 
 impl Release {
-    /// Whether the release has `kvd etcd`, and the flags of `etcdutl` for a restore that keeps the history.
+    /// Whether the release supports `kvd etcd`, and the `etcdutl`-style restore flags that preserve history.
     pub(super) const fn has_flags_of_etcd(self) -> bool {
         !matches!(self, Self::V0_1_1)
     }
@@ -46,7 +46,7 @@ impl Release {
     }
 }
 
-/// Returns the directory with `kvd` and `kvctl` of a commit. Builds them in `dir` unless they are there.
+/// Builds `kvd` and `kvctl` at `commit`, unless already cached under `dir`. Returns their directory.
 pub(super) fn build(commit: &str, dir: &Path) -> Result<PathBuf> {
     let dir = dir.join(commit);
     let (archive, source, target) = (dir.join("source.tar"), dir.join("source"), dir.join("build"));

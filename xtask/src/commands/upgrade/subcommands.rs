@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use super::until;
 use crate::cluster::Kvctl;
 
-/// `key` must not exist yet. Temporary files go to `dir`.
+/// Exercises the subcommands on `key`, which must not exist yet. Temporary files go to `dir`.
 pub(super) fn check(kvctl: &Kvctl, key: &str, dir: &Path) -> Result<()> {
     kvctl.run(&["put", key, "one"])?;
     kvctl.expect(&["get", key], "one")?;
@@ -37,7 +37,7 @@ pub(super) fn check(kvctl: &Kvctl, key: &str, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A watch must report the earlier changes of the key, and then a new one.
+/// Checks that a watch replays the key's history and then reports a new change.
 fn watch(kvctl: &Kvctl, key: &str, output: &Path) -> Result<()> {
     let current: serde_json::Value = serde_json::from_str(&kvctl.run(&["get", key, "-o", "json"])?)?;
     let mut command = kvctl.command();

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::cluster::{NodeStatus, STATUS_TIMEOUT};
 
-/// The users that are added during the trial: by `kvctl`, and through the etcd API.
+/// Users added during the trial: the first with `kvctl`, the second through the etcd API.
 const USERS: [&str; 2] = ["bob", "carol"];
 
 pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: Flags) -> Result<()> {
@@ -32,7 +32,7 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
     let has_guard = nodes.data_dir(0).join(guard).is_file();
     ensure!(
         has_guard == (flags == Flags::Etcd),
-        "the guard file that keeps etcd out of the data directory must exist under kvd etcd, and only there"
+        "the guard file that keeps etcd out of the data directory must exist with kvd etcd but not with kvd run"
     );
     add_users(&nodes, new)?;
     data.refresh(&nodes.kvctl(old))?;
@@ -72,12 +72,12 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
 
     backups.iter().try_for_each(|backup| {
         check_backup(backup, release, old, &data, &before_backups)
-            .with_context(|| format!("{} in the release", backup.display()))
+            .with_context(|| format!("restoring {} with the old release", backup.display()))
     })
 }
 
-/// Starts the release on data directories that the new `kvd etcd` has created. Every release opens the flat layout of a
-/// trial. A release that predates the `member/` layout must refuse that layout.
+/// Starts the old release on data directories created by the new `kvd etcd`. A trial upgrade uses the flat layout, which
+/// every release must open. Otherwise the `member/` layout is used, which releases that predate it must reject.
 pub(super) fn test_new_directories(
     dir: &Path,
     release: Release,
@@ -108,7 +108,7 @@ pub(super) fn test_new_directories(
 }
 
 fn statuses(nodes: &Nodes, new: &Path) -> Result<Vec<NodeStatus>> {
-    until("all nodes answer", || {
+    until("all nodes respond", || {
         let status = nodes.kvctl(new).status(STATUS_TIMEOUT)?;
         let of = |address: &String| status.of(address).filter(|node| node.reachable).cloned();
         nodes.addresses().iter().map(of).collect::<Option<_>>().context("a node is not responding")
@@ -121,7 +121,7 @@ fn add_users(nodes: &Nodes, new: &Path) -> Result<()> {
     gateway::add_user(&nodes.addresses()[0], of_etcd, data::PASSWORD, "reader")
 }
 
-/// Makes the new program write the newest snapshot of each node.
+/// Forces a snapshot on every node, so that its latest snapshot is written by the new binary.
 fn take_snapshots(nodes: &Nodes, new: &Path) -> Result<()> {
     let before = statuses(nodes, new)?.iter().filter_map(|node| node.commit_index).max();
     data::fill(&nodes.kvctl(new), "on-trial")?;
@@ -132,7 +132,7 @@ fn take_snapshots(nodes: &Nodes, new: &Path) -> Result<()> {
     })
 }
 
-/// Saves a backup in each of the three ways, each from another node.
+/// Saves three backups: with `kvctl`, over HTTP from n2, and through the etcd API from n3.
 fn save_backups(nodes: &Nodes, new: &Path, dir: &Path) -> Result<[PathBuf; 3]> {
     let (files, addresses) =
         (["kvctl", "http", "etcd"].map(|way| dir.join(format!("trial-{way}.backup"))), nodes.addresses());
@@ -142,7 +142,7 @@ fn save_backups(nodes: &Nodes, new: &Path, dir: &Path) -> Result<[PathBuf; 3]> {
     Ok(files)
 }
 
-/// Restores a backup with the release, and checks its keys, history, lease, users and passwords.
+/// Restores a backup with the old release, and checks its keys, history, lease, users and passwords.
 fn check_backup(backup: &Path, release: Release, old: &Path, data: &Data, written: &[Writes]) -> Result<()> {
     let mut restored = Nodes::plan(&backup.with_file_name("restored"), 1, RESTORED_PORT, Flags::Kvd)?;
     restored.restore(old, backup, release.has_flags_of_etcd())?;

@@ -1,8 +1,7 @@
 //! Clients that write during the whole upgrade, and remember which writes the cluster has acknowledged.
 //!
-//! Each writer sends to one node after the other. So followers forward most of the writes to the leader.
-//! A linearizable read at the next node follows each put, so followers of either version serve reads under leaders
-//! of either version.
+//! Each writer cycles through the nodes, so most writes are forwarded by a follower. Every put is followed by a
+//! linearizable read on the next node, which exercises each combination of follower and leader versions.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +27,7 @@ pub(super) struct Writers {
 }
 
 enum Client {
-    /// Puts keys and increments a counter with this program.
+    /// Puts keys and increments a counter, using the `kvctl` binary at this path.
     Kvctl(PathBuf),
     /// Puts keys and renews a lease.
     Gateway,
@@ -43,15 +42,15 @@ pub(super) struct Writes {
     keys: Vec<String>,
     increments: u64,
     unknown_increments: u64,
-    /// For each node, the number of rounds in which all calls have succeeded.
+    /// Number of fully successful rounds per node.
     rounds: Vec<u64>,
     last_error: String,
-    /// An error that a restart or an election does not explain.
+    /// An error that cannot be explained by a restart or an election.
     unexpected: Option<String>,
 }
 
 impl Writers {
-    /// The keys of the writers begin with `prefix`, and must not exist yet.
+    /// Starts the writers. They use keys under `prefix`, which must not exist yet.
     pub(super) fn start(prefix: &str, Programs { old, new }: Programs<'_>, addresses: &[String]) -> Self {
         let mut writers = Self { stopped: Arc::default(), writes: Vec::new(), threads: Vec::new() };
         let kvctl = |bin_dir: &Path| Client::Kvctl(bin_dir.join("kvctl"));
@@ -78,13 +77,13 @@ impl Writers {
         writers
     }
 
-    /// Waits until each writer has begun and completed a round at each node.
+    /// Waits until every writer has completed a fresh round on every node.
     pub(super) fn succeed_everywhere(&self) -> Result<()> {
         let before: Vec<_> = self.writes.iter().map(|writes| lock(writes).rounds.clone()).collect();
         for (writes, before) in self.writes.iter().zip(before) {
             until("a writer succeeds at all nodes", || {
                 let writes = lock(writes);
-                // The first round may have begun before this call.
+                // Require two rounds, because the first may have started before this call.
                 let is_done = writes.rounds.iter().zip(&before).all(|(now, before)| *now >= before + 2);
                 ensure!(is_done, "last error of {}: {}", writes.name, writes.last_error);
                 Ok(())
@@ -146,7 +145,8 @@ impl Client {
     }
 }
 
-/// Runs `kvctl` against one node, and returns its output. Records unknown increments and unexpected errors.
+/// Runs `kvctl` against one node and returns its output. Records unexpected errors, and increments with an unknown
+/// outcome.
 fn run_kvctl(program: &Path, address: &str, arguments: &[&str], writes: &Mutex<Writes>) -> Result<Vec<u8>> {
     let mut command = Kvctl::new(program.to_owned(), address.to_owned()).command();
     let output = command.arg("--endpoints-only").args(arguments).output()?;
