@@ -62,7 +62,9 @@ impl StallRule {
     ) -> Result<T, Stalled> {
         let stall = async {
             loop {
-                sleep_until(self.capped(Instant::now(), pause)).await;
+                if !pause.is_zero() {
+                    sleep_until(self.capped(Instant::now(), pause)).await;
+                }
                 let is_idle = timeout_at(self.expires_at(Instant::now()), next_activity()).await.is_err();
                 if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                     return Stalled::Deadline;

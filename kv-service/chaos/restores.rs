@@ -72,7 +72,10 @@ impl Restorer {
             let is_harmless =
                 |line: &str| !line.contains(" is missing") || line.contains("or is not finished");
             ensure!(
-                text.contains("is incomplete") && !text.contains("damaged") && text.lines().all(is_harmless),
+                text.contains("is incomplete")
+                    && !text.contains("damaged")
+                    && !text.contains("corrupt")
+                    && text.lines().all(is_harmless),
                 text
             );
             Ok(text)

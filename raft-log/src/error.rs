@@ -308,9 +308,7 @@ pub enum WriteError {
         last: EntryId,
     },
     /// The entries to remove are before the start of the log. The caller violated the contract of `LogStore`.
-    #[error(
-        "cannot truncate the log from entry {from}: the log starts after entry {base}; report this bug"
-    )]
+    #[error("cannot truncate the log from entry {from}: the log starts after entry {base}; report this bug")]
     TruncatesBase {
         /// First entry to remove.
         from: LogIndex,

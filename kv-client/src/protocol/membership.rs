@@ -167,7 +167,9 @@ pub enum MoveRefusal {
         to: u64,
     },
     /// The chosen node did not win an election within an election timeout.
-    #[error("node {to:016x} did not take over in time: check that it is running and has caught up, then try again")]
+    #[error(
+        "node {to:016x} did not take over in time: check that it is running and has caught up, then try again"
+    )]
     NotTaken {
         /// The id of the chosen node.
         to: u64,

@@ -49,10 +49,10 @@ fn a_script_stops_at_the_first_failure_unless_it_is_to_keep_going() {
     let bed = Bed::new();
     let script = "put a 1\nget missing\nput a 2\nnonsense\nput a 3";
     let run = shell(&bed, &[], script).exits_with(3);
-    run.says("error: key \"missing\" does not exist\nerror: line 2 has failed with exit code 3\n");
+    run.says("error: key \"missing\" does not exist\nerror: line 2 failed with exit code 3\n");
     assert_eq!(bed.value(b"a").unwrap(), b"1");
     let run = shell(&bed, &["--keep-going"], script).exits_with(2);
-    run.says("line 2 has failed with exit code 3").says("line 4 has failed with exit code 2");
+    run.says("line 2 failed with exit code 3").says("line 4 failed with exit code 2");
     assert_eq!(bed.value(b"a").unwrap(), b"3");
     shell(&bed, &[], "put a 4\nexit\nput a 5").exits_with(0);
     assert_eq!(bed.value(b"a").unwrap(), b"4");

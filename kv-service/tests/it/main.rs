@@ -33,6 +33,7 @@ mod load;
 mod lock_commands;
 mod lost_files;
 mod lost_quorum;
+mod matched_phrases;
 mod members;
 mod members_refused;
 mod memory;

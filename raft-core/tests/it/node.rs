@@ -286,7 +286,7 @@ async fn a_panic_of_the_state_machine_on_a_background_thread_stops_the_node() {
     let node = alone().await;
     assert_eq!(propose(&node.handle, PANIC).await, Err(ProposeError::Unknown));
     let halt = soon(node.task).await.unwrap().unwrap_err();
-    assert!(halt.to_string().contains("the state machine has panicked: "), "{halt}");
+    assert!(halt.to_string().contains("the state machine panicked: "), "{halt}");
 }
 
 #[tokio::test]

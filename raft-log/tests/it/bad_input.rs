@@ -39,7 +39,7 @@ fn refused(fs: &SimFs, floor: EntryId) -> OpenError {
 fn assert_advice(error: &OpenError) {
     let text = error.to_string();
     for part in [
-        "restore this directory exactly as it last was, never an older copy",
+        "restore this directory to its exact latest state, never an older copy",
         "replace this node with a new node that has an empty directory",
     ] {
         assert!(text.contains(part), "{text}");
@@ -223,7 +223,7 @@ fn a_segment_of_another_node_is_refused() {
     let path = "/data/log/0000000000000001.seg";
     fs.set_contents(path, world.fs.contents(path).unwrap()).unwrap();
     let error = refused(&fs, EntryId::ZERO);
-    let text = "found a segment of node 00000000000a11ce (expected node 0000000000000b0b)";
+    let text = "this segment belongs to node 00000000000a11ce, not to node 0000000000000b0b";
     assert!(error.to_string().contains(text), "{error}");
 }
 

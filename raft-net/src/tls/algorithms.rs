@@ -16,8 +16,11 @@ pub(super) fn provider(options: &TlsOptions) -> Result<CryptoProvider, TlsError>
     let listed = &options.cipher_suites;
     let known: Vec<_> = provider.cipher_suites.iter().map(name).collect();
     if !listed.is_empty() && !known.iter().any(|name| is_listed(listed, name)) {
-        let reason =
-            format!("none of the cipher suites {} is supported (expected one of {})", listed.join(", "), known.join(", "));
+        let reason = format!(
+            "none of the cipher suites {} is supported (expected one of {})",
+            listed.join(", "),
+            known.join(", ")
+        );
         return Err(TlsError::Options { reason });
     }
     let versions =

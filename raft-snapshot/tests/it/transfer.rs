@@ -340,10 +340,7 @@ fn a_full_disk_is_reported_and_the_partial_file_is_removed() {
     fs.set_capacity(Some(info.length as usize - 1));
     let error = store.sink(&info).have().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::StorageFull);
-    assert!(
-        error.to_string().contains(&format!("free bytes (expected at least {})", info.length)),
-        "{error}"
-    );
+    assert!(error.to_string().contains(&format!("free bytes, but {} are needed", info.length)), "{error}");
     assert_eq!(fs.image(DIR).unwrap().len(), 1, "only the lock file is left");
     fs.set_capacity(None);
     let mut sink = store.sink(&info);

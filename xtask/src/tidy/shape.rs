@@ -15,8 +15,7 @@ pub(crate) fn lexes(tree: &Tree) -> Vec<Finding> {
 pub(crate) fn file_length(tree: &Tree) -> Vec<Finding> {
     let lengths = tree.rust().map(|(file, _)| (file, file.text.lines().count()));
     let long = lengths.filter(|(_, lines)| *lines > MAX_FILE_LINES);
-    let what =
-        |lines| format!("{lines} lines (at most {MAX_FILE_LINES}); split it into smaller modules");
+    let what = |lines| format!("{lines} lines (at most {MAX_FILE_LINES}); split it into smaller modules");
     long.map(|(file, lines)| Finding::new(&file.path, MAX_FILE_LINES + 1, what(lines))).collect()
 }
 

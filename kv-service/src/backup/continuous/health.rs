@@ -217,7 +217,9 @@ impl State {
     fn lag_problem(&self) -> Option<String> {
         let lag = Some(self.lag()).filter(|lag| *lag > MAX_LAG_TIME)?;
         let advice = match self.is_leading {
-            true => "unless a large full backup is in progress, check whether the target is slow or unresponsive",
+            true => {
+                "unless a large full backup is in progress, check whether the target is slow or unresponsive"
+            }
             false => {
                 "if the leader reports no problem, it is backing up to a different location. Give all nodes one shared directory, or an \
                  s3:// bucket"

@@ -167,8 +167,7 @@ impl ContinuousBackup {
         if let Some(shortage) = Shortage::of(error) {
             return BackupError::Read { path: self.path.clone(), source: shortage.into() };
         }
-        let text =
-            format!("{error}; the backup itself may be intact: make the target available and retry");
+        let text = format!("{error}; the backup itself may be intact: make the target available and retry");
         BackupError::Read { path: self.path.clone(), source: io::Error::new(error.kind(), text) }
     }
 

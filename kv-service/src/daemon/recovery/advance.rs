@@ -54,9 +54,7 @@ fn advance<F: Fs>(
     let mut store = replay(directory, opened.newest_snapshot().last)?;
     let (applied, last) = (store.stats().applied_index, opened.recovered.last.index);
     if applied < last {
-        return Err(
-            format!("the entries after {applied} are corrupt (the log ends at entry {last})").into()
-        );
+        return Err(format!("the entries after {applied} are corrupt (the log ends at entry {last})").into());
     }
     let recovered = opened.configuration().ok_or("the node has no configuration")?;
     // A lost member may have been holding back the cluster version for a trial upgrade. Reset the survivor's recorded

@@ -18,7 +18,10 @@ pub(super) async fn answer(api: &Api, query: Option<&str>) -> Response<Outgoing>
             return text(StatusCode::FORBIDDEN, "only the root role may see the prefixes and the clients\n");
         }
         Err(_) => {
-            return text(StatusCode::SERVICE_UNAVAILABLE, "the node cannot check permissions right now: try again\n");
+            return text(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the node cannot check permissions right now: try again\n",
+            );
         }
     }
     let limit = query.and_then(|query| query.split('&').find_map(|part| part.strip_prefix("limit=")));

@@ -202,7 +202,9 @@ impl Witness {
             }
             let Some(Changed { records, count, next }) = store.changes(query) else {
                 if query.revision > self.model.oldest {
-                    return Err(format!("the changes for {query:?} are missing, but they were not compacted"));
+                    return Err(format!(
+                        "the changes for {query:?} are missing, but they were not compacted"
+                    ));
                 }
                 (query.revision, query.after) = (stats.oldest_revision + 1, Vec::new());
                 continue;

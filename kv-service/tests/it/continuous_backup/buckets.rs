@@ -121,7 +121,7 @@ async fn a_restore_outlasts_an_outage_and_never_calls_it_damage() {
         bucket.set_rule(move |request| {
             if request.key.ends_with(".entries") { refusal(status, code, "") } else { Answer::Usual }
         });
-        restore(&cluster, TARGET, &[]).1.fails(1, &[code, "says nothing about the backup"]);
+        restore(&cluster, TARGET, &[]).1.fails(1, &[code, "the backup itself may be intact"]);
         snapshot(&cluster.nodes[0].program, &["verify", TARGET]).fails(1, &[code]);
     }
     bucket.state().requests.clear();

@@ -28,7 +28,7 @@ async fn a_follower_with_another_directory_reports_it_also_after_a_restart() {
         .unwrap();
     node.restart_with(&[]);
     node.says("s behind").await;
-    assert!(fails(node, true).await.contains("it writes to another place"));
+    assert!(fails(node, true).await.contains("it is backing up to a different location"));
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
     assert!(doctor.code == Some(1) && doctor.out.contains("the backup to my-bucket"), "{doctor:?}");
 
@@ -104,7 +104,7 @@ async fn members_get_no_moment_that_could_differ_between_them() {
     })
     .await;
     let advice =
-        refused.err.split_once("still writes").and_then(|(_, rest)| rest.split_once("use --to-time "));
+        refused.err.split_once("is still writing").and_then(|(_, rest)| rest.split_once("use --to-time "));
     let time = advice.and_then(|(_, rest)| rest.split(' ').next()).unwrap();
     assert!(
         run(&["--to-time", time]).succeeds().out.contains(&format!("revision 1 at {time} of the cluster"))

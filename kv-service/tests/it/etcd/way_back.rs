@@ -79,7 +79,7 @@ async fn the_directory_of_a_stopped_member_converts_with_its_last_write() {
     let before = directory::contents(&dir);
     convert(&dir, &dir.join("snap/converted"), "etcd", None).fails(1, &["in its directory"]);
     convert(&dir, &file.join("missing"), "etcd", None).fails(1, &["cannot write the file"]);
-    convert(&dir.join("log"), &file, "etcd", None).fails(1, &["contains no log of kvd"]);
+    convert(&dir.join("log"), &file, "etcd", None).fails(1, &["contains no kvd log"]);
     for format in ["kvd", "etcd"] {
         let said = convert(&dir, &file, format, None).succeeds();
         assert!(said.out.contains("count as committed"), "{said:?}");

@@ -405,5 +405,5 @@ async fn a_snapshot_whose_view_begins_late_is_refused() {
     replica.stop().await.unwrap();
     let options = Options::new(site.dir.path(), site.addresses[0].parse().unwrap(), &site.addresses);
     let refusal = Replica::start_with(options, Late::default()).await.err().unwrap().to_string();
-    assert!(refusal.contains("`freeze` must fix the state"), "{refusal}");
+    assert!(refusal.contains("`freeze` must capture the state"), "{refusal}");
 }

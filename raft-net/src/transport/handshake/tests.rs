@@ -138,7 +138,7 @@ fn no_refusal_recommends_an_old_copy_or_a_program_of_another_crate() {
     {
         let text = refusal.to_string();
         assert!(!text.contains("kvctl") && !text.contains("estore the directory"), "{text}");
-        assert!(text.contains("change the members on the leader"), "{text}");
+        assert!(text.contains("make a single membership change on the leader"), "{text}");
     }
 }
 

@@ -141,9 +141,8 @@ async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding>
     Some(Finding {
         node: None,
         problem: format!("the passwords of these users would not work in etcd: {}", users.join(", ")),
-        remedy:
-            "Reset them with kvctl user passwd, using at most 72 bytes. etcd checks only bcrypt hashes."
-                .to_owned(),
+        remedy: "Reset them with kvctl user passwd, using at most 72 bytes. etcd checks only bcrypt hashes."
+            .to_owned(),
     })
 }
 

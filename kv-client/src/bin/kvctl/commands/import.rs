@@ -322,9 +322,7 @@ fn explain(line: &[u8], error: jsonl::LineError) -> anyhow::Error {
             anyhow!("not a pair: this is the output of etcdctl: add --format etcdctl")
         }
         Ok("{") => {
-            anyhow!(
-                "not a pair: the object spans several lines: convert the input with jq -c ."
-            )
+            anyhow!("not a pair: the object spans several lines: convert the input with jq -c .")
         }
         Ok(_) => error.into(),
     }

@@ -139,7 +139,12 @@ impl Watch {
     fn check_progress(&self, revision: i64, ledger: &mut Ledger) {
         let is_true = (self.position - 1..=ledger.revision()).contains(&revision)
             && self.missed(ledger, revision).is_none();
-        require!(ledger, is_true, "TrueProgress", "{self:?} received an incorrect progress notification for revision {revision}");
+        require!(
+            ledger,
+            is_true,
+            "TrueProgress",
+            "{self:?} received an incorrect progress notification for revision {revision}"
+        );
         ledger.count("progress reports");
     }
 
@@ -152,7 +157,12 @@ impl Watch {
         // After loading a snapshot, a node cannot tell which keys changed in compacted revisions, so it may cancel.
         let was_behind = !self.is_current || ledger.loads[node] > self.tag;
         let is_justified = is_passed && (was_behind || self.missed(ledger, compacted - 1).is_some());
-        require!(ledger, is_justified, "Resumable", "{self:?} was wrongly cancelled by a compaction at {compacted}");
+        require!(
+            ledger,
+            is_justified,
+            "Resumable",
+            "{self:?} was wrongly cancelled by a compaction at {compacted}"
+        );
         ledger.count("compacted watches");
     }
 }

@@ -137,7 +137,9 @@ fn condition(line: &str) -> Result<Condition, String> {
         "m" | "mod" => Constant::Number(Target::ModRevision(number(&constant)?)),
         "lease" => Constant::Number(Target::Lease(lease::id(&String::from_utf8_lossy(&constant))?)),
         other => {
-            return Err(format!("unknown property {other:?} (expected value, version, create, mod or lease)"));
+            return Err(format!(
+                "unknown property {other:?} (expected value, version, create, mod or lease)"
+            ));
         }
     };
     Ok(Condition { key, relation, constant })

@@ -145,9 +145,9 @@ impl TryFrom<UndoArgs> for Request {
             (Selection::Namespace(_), _, Some(AsOf::Revision(_) | AsOf::Time(_))) => {
                 Err(Usage("--namespace always undoes the whole deletion: remove --as-of"))
             }
-            (_, Point::History(revision), Some(AsOf::Revision(as_of))) if as_of < revision => {
-                Err(Usage("--as-of is before --rev: use the revision of the last unwanted change, or a later one"))
-            }
+            (_, Point::History(revision), Some(AsOf::Revision(as_of))) if as_of < revision => Err(Usage(
+                "--as-of is before --rev: use the revision of the last unwanted change, or a later one",
+            )),
             (_, Point::History(_), Some(AsOf::Time(_))) => Err(Usage(
                 "--as-of must be a revision here: a time needs the continuous backup (--to-revision)",
             )),
