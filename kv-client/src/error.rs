@@ -80,14 +80,14 @@ pub enum Cause {
         session: u64,
     },
     /// The outcome does not match the command. Client and node are incompatible, or one has a bug.
-    #[error("outcome {found:?} does not match the command: the versions of client and node are incompatible")]
+    #[error("outcome {found:?} does not match the command: the client and node versions are incompatible")]
     UnexpectedOutcome {
         /// The unexpected outcome.
         found: Outcome,
     },
     /// The results of a transaction do not match its operations. Client and node are incompatible, or one has
     /// a bug.
-    #[error("{0}: the versions of client and node are incompatible")]
+    #[error("{0}: the client and node versions are incompatible")]
     Results(ResultsError),
     /// A node has sent an answer that does not match the request. Client and node are incompatible, or one
     /// has a bug.
@@ -219,16 +219,16 @@ pub enum Problem {
     #[error("the node uses TLS: connect with its CA certificate")]
     NeedsTls,
     /// The server at this address does not speak this client's protocol.
-    #[error("{what}: {0}", what = if .0.is_other_version() { "the node has another version" } else { "not a node's client port" })]
+    #[error("{what}: {0}", what = if .0.is_other_version() { "the node runs a different version" } else { "not a node's client port" })]
     Preamble(PreambleError),
     /// The node has sent an invalid frame.
     #[error("the stream is corrupt: {0}")]
     Frame(FrameError),
     /// The node has sent an invalid message.
-    #[error("the versions of client and node are incompatible: {0}")]
+    #[error("the client and node versions are incompatible: {0}")]
     Head(HeadError),
     /// The node has sent a list of keys or changes that cannot be decoded.
-    #[error("{0}: the versions of client and node are incompatible")]
+    #[error("{0}: the client and node versions are incompatible")]
     Page(PageError),
     /// The node has sent an invalid status.
     #[error("cannot decode the node's status: {0}")]
@@ -237,7 +237,7 @@ pub enum Problem {
     #[error("the request is too long: {0}")]
     TooLong(TooLong),
     /// The answer does not match the request. Client and node are incompatible, or one has a bug.
-    #[error("unexpected answer (expected {expected}): the versions of client and node are incompatible")]
+    #[error("unexpected answer (expected {expected}): the client and node versions are incompatible")]
     Unexpected {
         /// The expected kind of answer.
         expected: &'static str,

@@ -101,7 +101,7 @@ pub enum RecoveryError {
         index: LogIndex,
     },
     /// The node is already the only voter.
-    #[error("node {id} is the only voter of its cluster already: just start it")]
+    #[error("node {id} is already the only voter of its cluster: just start it")]
     Alone {
         /// The node on which the recovery was attempted.
         id: NodeId,

@@ -235,7 +235,7 @@ impl<F: Fs> Segment<F> {
             let offset = offset + bytes.len() as u64;
             let part = (PAGE - (offset % PAGE as u64) as usize).min(length - bytes.len());
             bytes.extend(self.load_if_readable(offset, part)?.unwrap_or_else(|| {
-                tracing::warn!(path = %self.path.display(), offset, "the disk cannot read a page; check the disk");
+                tracing::warn!(path = %self.path.display(), offset, "cannot read a page from disk; check the disk");
                 self.unreadable_end.fetch_max(offset + part as u64, Ordering::Relaxed);
                 vec![0; part]
             }));

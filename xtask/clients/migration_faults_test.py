@@ -165,7 +165,8 @@ def a_member_never_arrives(site):
     start(present, KVD)
     for member in present:
         until(
-            "the log names the member", lambda it=member: f"waits for {absent.name} at" in it.log.read_text()
+            "the log names the member",
+            lambda it=member: f"is waiting for {absent.name} at" in it.log.read_text(),
         )
         assert (probe(member, "/livez"), probe(member, "/readyz")) == (200, None)
         member.stop()

@@ -66,7 +66,7 @@ def mistakes_lose_nothing(site):
     assert (site.folder / "n1.export").stat().st_mode & 0o777 == 0o600
 
     before = files(first.dir)
-    refuses(first, "kvd rollback install n1.export n1.export", "expected a majority")
+    refuses(first, "kvd rollback install n1.export n1.export", "a majority is required")
     refuses(first, "kvd rollback install early n2.export", "has run since")
     refuses(first, "head -c -1 n2.export > short && kvd rollback install n1.export short", "truncated")
     refuses(first, f"ETCD_WAL_DIR= {INSTALL}", "--wal-dir")
@@ -78,12 +78,12 @@ def mistakes_lose_nothing(site):
     for member in members:
         member.run(INSTALL)
     assert files(first.dir / "kvd.old-1") == before
-    refuses(first, EXPORT, "rolled back already")
+    refuses(first, EXPORT, "already been rolled back")
     start(members, "etcd")
     assert [member.state() for member in members] == [expected] * 3
     first.etcdctl("put newer value")
     first.kill()
-    assert "installed already" in first.run(INSTALL)
+    assert "already installed" in first.run(INSTALL)
 
 
 def survives_kills(member, fsyncs, check):

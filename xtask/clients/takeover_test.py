@@ -48,7 +48,7 @@ def a_learner_is_refused(site):
     member.stop()
     before, member.server = files(member.dir), KVD
     said = member.refusal()
-    assert "is a learner" in said and "back just works" in said and files(member.dir) == before, said
+    assert "is a learner" in said and "simply switch back" in said and files(member.dir) == before, said
     assert "is a learner" in member.attempt("kvd config etcd").stderr
     member.server = "etcd"
     member.start()

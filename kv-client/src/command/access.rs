@@ -229,7 +229,7 @@ pub struct AccessList {
 #[non_exhaustive]
 pub enum AccessError {
     /// The client has not logged in.
-    #[error("the cluster requires a user: log in with a name and a password")]
+    #[error("the cluster requires authentication: log in with a user name and password")]
     NoUser,
     /// The login is no longer valid, for example because the user has a new password or was removed.
     #[error("the login is no longer valid: log in again")]
@@ -238,7 +238,7 @@ pub enum AccessError {
     #[error("the user name or the password is wrong")]
     WrongPassword,
     /// None of the user's roles permits the request.
-    #[error("no role of the user permits this request")]
+    #[error("none of the user's roles permits this request")]
     Denied,
     /// A user with this name already exists.
     #[error("a user with this name already exists")]

@@ -136,7 +136,7 @@ pub enum Refusal {
     },
     /// The node does not know of a leader. Either an election is in progress, or too few voters can reach
     /// each other to form a majority.
-    #[error("this node knows of no leader: check that a majority of the voters runs")]
+    #[error("this node knows of no leader: check that a majority of the voters is running")]
     NoLeader,
     /// The node has reached its maximum number of waiting requests.
     #[error("the node is busy; try again later")]
@@ -176,7 +176,7 @@ pub enum Refusal {
     /// The write was rejected because too few voters have free disk space and memory, or the store has reached its quota.
     /// Deletes, reads and elections still work.
     #[error(
-        "no room: the disks or the memory are full, or the store has reached its quota (see kvctl doctor); delete keys, which still works"
+        "no room: disk space or memory has run out, or the store has reached its quota (see kvctl doctor); delete keys, which still works"
     )]
     NoRoom,
     /// The command needs a higher cluster version (the format version that all members support). Some members
@@ -244,7 +244,7 @@ pub enum BadRequest {
     #[error(transparent)]
     Command(CommandError),
     /// The message cannot be decoded as a request of the protocol version agreed in the handshake.
-    #[error("the frame is not a request of protocol {protocol}")]
+    #[error("the frame is not a valid request in protocol {protocol}")]
     Undecodable {
         /// The versions that the node supports.
         protocol: ProtocolRange,

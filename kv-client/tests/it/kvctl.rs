@@ -204,7 +204,7 @@ fn the_exit_code_shows_why_a_command_failed() {
     bed.run(&["--timeout", "1s", "put", "k", "v"])
         .exits_with(6)
         .says("error: outcome unknown: no answer within 1s: ")
-        .says("hint: n0 leads: try again")
+        .says("hint: n0 is the leader: try again")
         .says("hint: before you repeat the command, check with kvctl get");
     let help = bed.run(&["--help"]).exits_with(0);
     assert!(String::from_utf8(help.stdout).unwrap().contains("6    outcome unknown"));
@@ -227,14 +227,16 @@ fn a_command_that_no_node_serves_prints_the_reason_and_a_hint() {
         let gone = refusing_address();
         bed.fake.state().nodes[node].address = gone;
     }
-    let majority_lost = "hint: a majority of the 3 voters must run, but there is no answer from n1, n2: ";
+    let majority_lost =
+        "hint: a majority of the 3 voters must be running, but there is no response from n1, n2: ";
     for command in [&["get", "k"][..], &["member", "list"], &["member", "remove", "n1"], &["status"]] {
         let arguments = [&["--timeout", "300ms", "-e", &bed.addresses[0]], command].concat();
         bed.run(&arguments).exits_with(5).says(majority_lost);
     }
     let gone = bed.fake.state().nodes[1].address.clone();
     let run = bed.run(&["--timeout", "300ms", "-e", &gone, "put", "k", "v"]).exits_with(5);
-    run.says(&format!("no answer within 300ms: {gone}: cannot connect: ")).says("hint: check that kvd runs");
+    run.says(&format!("no answer within 300ms: {gone}: cannot connect: "))
+        .says("hint: check that kvd is running");
 }
 
 #[test]

@@ -56,7 +56,7 @@ fn a_script_stops_at_the_first_failure_unless_it_is_to_keep_going() {
     assert_eq!(bed.value(b"a").unwrap(), b"3");
     shell(&bed, &[], "put a 4\nexit\nput a 5").exits_with(0);
     assert_eq!(bed.value(b"a").unwrap(), b"4");
-    shell(&bed, &[], "put a 5\nput a 'six\n").exits_with(2).says("the last command is not complete");
+    shell(&bed, &[], "put a 5\nput a 'six\n").exits_with(2).says("the last command is incomplete");
     assert_eq!(bed.value(b"a").unwrap(), b"5");
 }
 

@@ -125,7 +125,7 @@ fn check_path(source: &Path, path: &Path, directory: &Path) -> Result<(), Backup
 fn root_hash(backup: &Backup, password: Option<&Secret>) -> Result<Option<PasswordHash>, BackupError> {
     let reason = match password {
         None if backup.needs_root_password() => {
-            "etcd cannot check the password of root: give a new one".to_owned()
+            "etcd cannot verify root's password hash: provide a new password".to_owned()
         }
         None => return Ok(None),
         Some(Secret(password)) => match bcrypt::hash(password, bcrypt::USUAL_COST) {
@@ -192,7 +192,7 @@ fn advice(backup: &Backup, length: u64, has_root_password: bool) -> String {
         backup.origin.as_ref().map(|origin| origin.floor.after).filter(|used| *used > revision)
     {
         text += &format!(
-            "\n\nwarning: the cluster has used the revisions through {used}. To keep etcd from reusing them, restore with \
+            "\n\nwarning: the cluster has used revisions up to {used}. To keep etcd from reusing them, restore with \
              --bump-revision {} or more, and --mark-compacted",
             used - revision
         );

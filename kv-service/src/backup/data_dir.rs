@@ -36,8 +36,8 @@ pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
     let (backup, LogEnd { last, configuration }) = read_with_end(dir)?;
     let warning = configuration.filter(|members| members.members().len() > 1).map(|_| {
         format!(
-            "the log ends with entry {} of term {}. Its last entries count as committed, and other members can have \
-             later ones: use the directory of the member with the highest term, and then the highest entry",
+            "the log ends with entry {} of term {}. Its last entries are treated as committed, and other members may have \
+             newer entries: use the directory of the member with the highest term, and then the highest entry",
             last.index, last.term
         )
     });

@@ -262,7 +262,7 @@ mod tests {
         bytes.extend(Sha256::digest(&bytes));
         let error = read(&bytes).unwrap_err();
         assert!(matches!(error, BackupError::Newer { found: 9, .. }), "{error}");
-        assert!(error.to_string().ends_with("upgrade this program"), "{error}");
+        assert!(error.to_string().ends_with("upgrade this binary"), "{error}");
     }
 
     #[test]

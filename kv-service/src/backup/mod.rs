@@ -76,8 +76,8 @@ pub enum BackupError {
     },
     /// A newer release created the backup.
     #[error(
-        "{}: the backup is intact, but has format {found}, and this program reads only formats up to {newest}; \
-         nothing was changed: upgrade this program",
+        "{}: the backup is intact, but has format {found}, and this binary reads only formats up to {newest}; \
+         nothing was changed: upgrade this binary",
         path.display()
     )]
     #[non_exhaustive]
@@ -107,7 +107,7 @@ pub enum BackupError {
     },
     /// The data directory already contains a node.
     #[error(
-        "data directory {}: contains a node already; nothing was changed: choose an empty --dir, or move the directory away",
+        "data directory {}: already contains a node; nothing was changed: choose an empty --dir, or move the directory away",
         path.display()
     )]
     NotEmpty {

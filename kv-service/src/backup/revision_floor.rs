@@ -10,8 +10,8 @@ pub(crate) fn warning_of_clock(now_ms: u64, needed_ms: u64) -> Option<String> {
     let needed_ms = needed_ms.max(EARLIEST_MS);
     (now_ms + TOLERANCE_MS < needed_ms).then(|| {
         format!(
-            "the clock of this machine shows {} (expected {} or later), so another restore or recovery of this data can \
-             choose the same revisions",
+            "this machine's clock shows {} (expected {} or later), so another restore or recovery of this data could \
+             reuse the same revisions",
             Time(now_ms),
             Time(needed_ms)
         )

@@ -294,8 +294,8 @@ impl fmt::Display for Report {
         if self.had_other_members {
             writeln!(
                 f,
-                "warning: the cluster had other members, which may have the lost writes and later ones. All kept entries count \
-                 as committed"
+                "warning: the cluster had other members, which may have the lost writes and later ones. All kept entries \
+                 are treated as committed"
             )?;
         }
         Ok(())

@@ -199,7 +199,7 @@ fn check_shared_time(restore: &RestoreArgs, flags: &ArgMatches) -> Result<(), St
     match restore.moment.to_time.filter(|_| is_relative && restore.members.len() > 1) {
         None => Ok(()),
         Some(time) => Err(format!(
-            "--to-time counts from now, so each member would restore a different point in time: use --to-time {} on all \
+            "--to-time is relative to the current time, so each member would restore a different point in time: use --to-time {} on all \
              members",
             Time::of(time)
         )),

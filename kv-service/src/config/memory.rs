@@ -11,7 +11,7 @@ pub(super) fn find_limit(extra: &mut ExtraSettings) -> Option<String> {
     // Allow some slack, because the detected machine memory is rounded down.
     let (given, found) = given.zip(found).filter(|(given, found)| *given > found + found / 8)?;
     Some(format!(
-        "--memory-limit is {} MiB, but the cgroup or the machine has {} MiB, so the system can kill the node: remove the \
+        "--memory-limit is {} MiB, but the cgroup or the machine has {} MiB, so the node risks an OOM kill: remove the \
          setting, or lower it",
         given >> 20,
         found >> 20

@@ -225,15 +225,14 @@ pub enum ConfigError {
     },
     /// The `--join` list contains only this node.
     #[error(
-        "--join lists only {own}, which is this node (expected a member of the existing cluster too, because of \
-         --join-existing)"
+        "--join lists only {own}, which is this node, but --join-existing needs the address of an existing member"
     )]
     JoinListsOnlyThisNode {
         /// The peer address of this node.
         own: Address,
     },
     /// The `--join` list contains an address twice.
-    #[error("--join lists {address} twice (expected each address once)")]
+    #[error("--join lists {address} twice: remove the duplicate")]
     JoinedTwice {
         /// The duplicate address.
         address: Address,
@@ -242,7 +241,7 @@ pub enum ConfigError {
     #[error(transparent)]
     Raft(#[from] OptionsError),
     /// Some of the files for TLS are missing.
-    #[error("--tls-ca, --tls-cert and --tls-key belong together, but {missing} is missing")]
+    #[error("--tls-ca, --tls-cert and --tls-key must be used together, but {missing} is missing")]
     IncompleteTls {
         /// The missing option.
         missing: &'static str,

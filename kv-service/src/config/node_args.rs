@@ -120,7 +120,7 @@ pub(super) fn check(
     }
     combine(settings, extra).map_err(|error| match purpose {
         Purpose::Run if sources.is_etcd() => {
-            format!("{error}; kvd etcd --help names etcd's flag for each setting")
+            format!("{error}; kvd etcd --help shows the etcd flag for each setting")
         }
         Purpose::Run => format!("{error}; kvd config shows where each setting comes from"),
         Purpose::Show | Purpose::Repair => error,

@@ -63,7 +63,7 @@ pub(super) fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, ..limit };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, current = limit.current, "cannot raise the limit of open files");
+        tracing::warn!(%error, current = limit.current, "cannot raise the open-file limit");
     }
 }
 

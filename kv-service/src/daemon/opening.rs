@@ -182,7 +182,7 @@ fn warn_of_other_scheme(members: Option<&Configuration>, id: NodeId, is_encrypte
     let Some(recorded) = members.map(|all| Details::of(all, id).peer) else { return };
     if recorded.is_encrypted() == Some(!is_encrypted) {
         tracing::warn!(
-            "the cluster records the peer URLs {} for this node, but its settings have the other scheme: run etcdctl \
+            "the cluster records the peer URLs {} for this node, but its settings use a different URL scheme: run etcdctl \
              member update, because the recorded URL decides whether other members connect with TLS",
             recorded.urls.join(",")
         );

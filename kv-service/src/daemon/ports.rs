@@ -141,7 +141,7 @@ fn warn_of_open_peer_port(peer: &Port, trusts_clients: bool) {
         }
         let which = if peer.tls.dial_identity.is_some() { "" } else { " that is also valid for servers" };
         tracing::warn!(
-            "clients and nodes have the same CA, so the peer port accepts any client certificate{which}: use separate \
+            "clients and nodes share a CA, so the peer port accepts any client certificate{which}: use separate \
              CAs, or set --peer-allowed-cn (etcd's --peer-cert-allowed-cn)"
         );
     }

@@ -158,7 +158,7 @@ pub(crate) enum Denial {
     NotLearner,
     #[error("the learner has not caught up")]
     NotInSync,
-    #[error("the cluster has its maximum number of learners")]
+    #[error("the cluster already has the maximum number of learners")]
     TooManyLearners,
     #[error("too few voters have started")]
     TooFewStarted,

@@ -270,7 +270,7 @@ impl Memory {
         let limit = self.limit.load(Relaxed);
         let steps = self.needed.load(Relaxed).max(limit) / NEED_STEP_BYTES + 1;
         format!(
-            "the data does not fit into the {} MiB of memory of this node: it needs about {} MiB to apply its log, \
+            "the data does not fit into this node's {} MiB of memory: it needs about {} MiB to apply its log, \
              including history. The node serves no keys, and nothing is lost. Raise --memory-limit or the cgroup's memory \
              limit; a new cgroup limit takes effect without a restart",
             limit >> 20,

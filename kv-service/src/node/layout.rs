@@ -111,16 +111,16 @@ impl Contents {
         let problem = match self {
             Self::Nothing | Self::Flat | Self::Nested => return None,
             Self::Etcd => {
-                "contains the data of etcd. To take it over, start kvd etcd with the same flags as etcd. Otherwise, \
+                "contains etcd data. To take it over, start kvd etcd with the same flags as etcd. Otherwise, \
                  choose another directory, or move the member subdirectory aside"
             }
             Self::Several => {
-                "contains kvd data, but its member subdirectory also holds the data of etcd or of another node. If you \
+                "contains kvd data, but its member subdirectory also holds etcd data or another node's data. If you \
                  restored that data with etcdutl, move aside member/kvd and everything outside member. Otherwise, move \
                  aside every directory in member except member/kvd"
             }
             Self::Member => {
-                "is a member subdirectory, which holds the data of etcd or kvd: specify its parent directory"
+                "is a member subdirectory, which holds etcd data or kvd data: specify its parent directory"
             }
         };
         Some(format!("{} {problem}", dir.display()))

@@ -18,7 +18,7 @@ pub(crate) async fn outlast_earlier(files: &SideFiles, options: &Options) {
     let current = options.lease.map(|_| options.election_timeout);
     if let Some(earlier) = earlier.filter(|earlier| Some(*earlier) > current) {
         tracing::info!(
-            "waiting for {earlier:?}, because a leader can still hold a lease from the last run of this node"
+            "waiting for {earlier:?}, because a leader may still hold a lease granted before this node restarted"
         );
         sleep(earlier).await;
     }

@@ -56,7 +56,7 @@ pub(super) fn conversions<T>(
         Ordering::Equal => Ok(None),
         Ordering::Less => old_version(version).map(Some).ok_or_else(unsupported),
         Ordering::Greater => Err(format!(
-            "has version {version}, but the program has version {newest}: start the newer program"
+            "has version {version}, but this binary is at version {newest}: start the newer binary"
         )),
     }
 }

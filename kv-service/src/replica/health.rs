@@ -61,8 +61,7 @@ impl Health {
         let mut applies = StallDetector::new(CHECK_INTERVAL, forwarder.election_timeout);
         loop {
             let Ok(status) = timeout(limit, node.status()).await else {
-                let problem =
-                    "this replica has been unresponsive for several seconds: `apply` or a read closure hangs";
+                let problem = "this replica has been unresponsive for several seconds: `apply` or a read closure is hung";
                 *lock(&self.own) = Some(ProblemKind::WritesStalled.with(problem));
                 continue;
             };
@@ -122,8 +121,8 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
         ProblemKind::PeerNetwork.with(NetworkFault::SteppedDown.describe(None))
     } else if is_applying_stuck {
         ProblemKind::WritesStalled.with(format!(
-            "this replica has been stuck at entry {} for several seconds: `apply`, `restore` or a background read is slow or \
-             hangs",
+            "this replica has been stuck at entry {} for several seconds: `apply`, `restore` or a background read is slow \
+             or hung",
             status.applied.index
         ))
     } else {

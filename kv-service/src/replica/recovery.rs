@@ -93,7 +93,7 @@ impl Survivor {
             if other.cluster_id.is_some() && other.cluster_id == *old_cluster {
                 return Err(RecoverError::Refused(format!(
                     "the member at {address} is still running. If a majority can run, start this replica as before. \
-                     Otherwise stop all members, and recover the one with the latest last entry"
+                     Otherwise stop all members, and recover the one with the newest log"
                 )));
             }
         }

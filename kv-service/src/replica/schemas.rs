@@ -173,8 +173,8 @@ impl Schemas {
             let remedy = if version == self.newest { CONVERT } else { "use its types in `old_version`" };
             return Err(format!(
                 "this binary would misread the data of version {version}: {misread}. Roll back to the previous \
-                 binary, or {remedy}. After a restore, check that the backup belongs to this application. If no data \
-                 has these types, remove {}",
+                 binary, or {remedy}. After a restore, check that the backup belongs to this application. If no stored \
+                 data uses these types, remove {}",
                 self.file.path().display()
             ));
         }
@@ -405,7 +405,7 @@ fn conflict(state: &State, version: u32) -> Option<String> {
     let DifferingMember { name, misread, .. } =
         state.others.iter().find(|other| other.version == version && other.misread.is_some())?;
     Some(format!(
-        "the binary on {name} has other types for version {version} than this replica, so they misread each other's \
+        "the binary on {name} uses different types for version {version} than this replica, so they misread each other's \
          data (on that member, {}). Run the same binary on both. If data was written with the earlier types, \
          {CONVERT}",
         misread.as_ref()?

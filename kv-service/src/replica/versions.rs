@@ -87,8 +87,8 @@ impl SupportedVersions {
         let (version, own) = (self.version_in(members), self.newest);
         (own < version).then(|| {
             format!(
-                "the cluster has version {version} of the application, but the program has version {own}: start the newer \
-                 program, as on the other replicas"
+                "the cluster uses application version {version}, but this binary is at version {own}: start the \
+                 newer binary, as on the other replicas"
             )
         })
     }

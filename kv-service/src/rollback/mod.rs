@@ -43,7 +43,7 @@ pub(crate) fn export(
         && Export::open(path).is_ok_and(|earlier| earlier.header.position == receipt.replaced)
     {
         return Err(format!(
-            "this member has been rolled back already, and other members may still need its export {}: to export \
+            "this member has already been rolled back, and other members may still need its export {}: to export \
              after a new migration, delete that file first",
             path.display()
         )
@@ -95,7 +95,7 @@ pub(crate) fn install(settings: &RollbackConfig, paths: &[PathBuf]) -> Outcome<V
 
     let target = plan::choose(&headers)?;
     let done = match plan::action(&target, &headers, &own)? {
-        Action::Nothing => "this state is installed already",
+        Action::Nothing => "this state is already installed",
         Action::LiftFence => {
             swap::lift_fence(&directories)?;
             "etcd's files are in place, and etcd can start"

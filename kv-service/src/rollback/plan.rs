@@ -66,7 +66,9 @@ pub(super) enum Refusal {
     Foreign(String, String),
     #[error("{0} has two different exports: use only its latest one")]
     TwoExports(String),
-    #[error("the exports cover {found} of {voters} voters (expected a majority): add exports from {missing}")]
+    #[error(
+        "the exports cover {found} of {voters} voters, but a majority is required: add exports from {missing}"
+    )]
     NoMajority { found: usize, voters: usize, missing: String },
     #[error(
         "none of the exported nodes has joined a kvd cluster, and some are missing etcd's original files: add the other \

@@ -57,7 +57,7 @@ const fn classify(kind: ProblemKind) -> (Severity, &'static str) {
 fn storage_problem(raft: &raft_core::Status, words: &RemedyTexts) -> Option<Problem> {
     let corrupt = |text: String| Some(ProblemKind::CorruptStorage.with(text));
     if !raft.may_vote {
-        return corrupt(format!("{LOST_LOG_END}, so the node never votes again: {}", words.replace));
+        return corrupt(format!("{LOST_LOG_END}, so the node can never vote again: {}", words.replace));
     }
     if raft.has_lost_snapshot() {
         return corrupt(format!("its snapshot is corrupt or missing: {AWAIT_SNAPSHOT}"));

@@ -32,11 +32,11 @@ use crate::store::Store;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum Removal {
     #[error(
-        "this node is not a member of its cluster: its newest configuration does not list it, and no leader contacts it"
+        "this node is not a member of its cluster: its newest configuration does not list it, and no leader is contacting it"
     )]
     Unlisted,
     #[error(
-        "this node is no longer a member of its cluster: {by} reports its removal, and no leader contacts this node"
+        "this node is no longer a member of its cluster: {by} reports its removal, and no leader is contacting this node"
     )]
     Reported { by: String },
 }

@@ -48,7 +48,7 @@ pub(crate) async fn run(service: Arc<Service>) {
             Ok(()) => {
                 tracing::info!(version, is_on_trial, "reported the cluster version that this node allows")
             }
-            Err(refusal) => tracing::debug!(%refusal, "cannot report the version of this node yet; retrying"),
+            Err(refusal) => tracing::debug!(%refusal, "cannot report this node's version yet; retrying"),
         }
         // Back off: all members of a new cluster report at once, but the leader accepts one change at a time.
         sleep(pause).await;

@@ -236,7 +236,8 @@ impl Agreement<'_> {
     }
 
     fn tell(&mut self, awaited: String) {
-        let text = format!("the takeover of etcd's data waits for {awaited}. {}", self.settings.rollback());
+        let text =
+            format!("the takeover of etcd's data is waiting for {awaited}. {}", self.settings.rollback());
         let earlier = self.note.send_replace(Some(text.clone()));
         if earlier.as_ref() != Some(&text) || self.logged_at.elapsed() >= REMINDER {
             tracing::info!("{text}");

@@ -69,7 +69,8 @@ impl TakeoverConfig {
             );
         }
         if !fence.is_set() {
-            return "etcd's files are unchanged, so changing the image or binary back just works".to_owned();
+            return "etcd's files are unchanged, so you can simply switch back to the etcd image or binary"
+                .to_owned();
         }
         format!(
             "etcd's files are unchanged, but fenced. To go back, see \"Go back to etcd\" in the manual, which lifts the \
@@ -79,11 +80,7 @@ impl TakeoverConfig {
     }
 
     fn refusal(&self, reason: &str) -> String {
-        format!(
-            "{}: kvd cannot take over the data of etcd ({}): {reason}",
-            self.dir.display(),
-            self.rollback()
-        )
+        format!("{}: kvd cannot take over the etcd data ({}): {reason}", self.dir.display(), self.rollback())
     }
 }
 
@@ -116,7 +113,7 @@ pub(crate) async fn run(
         )
     })?;
     tracing::info!(
-        "took over the data of etcd in {}. Its files are unchanged in {}, and will not be updated: remove them once the \
+        "took over etcd's data in {}. Its files are unchanged in {}, and will not be updated: remove them once the \
          node is healthy",
         dir.display(),
         kept.display()

@@ -190,7 +190,7 @@ impl Replay<'_> {
     }
 
     fn run(&mut self, user: Option<UserId>, command: &Command<'_>) -> Result<Outcome, Uncertain> {
-        const TOO_LARGE: Uncertain = "a request beyond the limits of kvd";
+        const TOO_LARGE: Uncertain = "a request that exceeds kvd's limits";
         command.encode_wide(&mut Vec::new()).map_err(|_limit| TOO_LARGE)?;
         match self.store.replay(user, command) {
             outcome @ (Outcome::Done

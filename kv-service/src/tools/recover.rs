@@ -178,7 +178,7 @@ impl fmt::Display for Prospect<'_> {
              * The dropped members can never return with their current data directories.\n\n\
              If a majority of the members can still be started, do that instead. If another member survives, run this command \
              there too without confirming it, and continue with the member that has the later last entry (compare terms first).\n\
-             Make sure that the dropped members do not run, and move their data aside before they start again.",
+             Make sure that the dropped members are stopped, and move their data aside before they start again.",
             self.0.report().undecided()
         )
     }

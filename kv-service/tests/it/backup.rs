@@ -58,10 +58,10 @@ async fn a_new_cluster_continues_from_a_backup() {
     let dir = node.dir.to_str().unwrap().to_owned();
     let (name, address, peer) = (node.name.clone(), node.client.clone(), node.peer.clone());
     let flags = ["--dir", &dir, "--name", &name, "--client", &address, "--peer", &peer, "--join", &peer];
-    snapshot("restore", &file, &flags).fails(1, &["contains a node already"]);
+    snapshot("restore", &file, &flags).fails(1, &["already contains a node"]);
     fs::remove_dir_all(&dir).unwrap();
     snapshot("restore", &file, &flags).succeeds();
-    snapshot("restore", &file, &flags).fails(1, &["contains a node already"]);
+    snapshot("restore", &file, &flags).fails(1, &["already contains a node"]);
     cluster.nodes[0].start();
     let client = cluster.nodes[0].own_client();
     let found = client.get("key/299").await.unwrap();
@@ -108,7 +108,7 @@ async fn a_second_restore_of_the_same_backup_uses_no_revision_of_the_first_one()
         node.wipe();
         let dir = node.dir.to_str().unwrap();
         let flags = ["--dir", dir, "--name", &node.name, "--client", &node.client, "--peer", &node.peer];
-        assert!(!snapshot("restore", &file, &flags).succeeds().out.contains("the clock"));
+        assert!(!snapshot("restore", &file, &flags).succeeds().out.contains("this machine's clock"));
         node.start();
         assert!(node.own_client().get("key").await.unwrap().revision > last);
         last = node.own_client().put("key", "again").await.unwrap().revision;
@@ -130,7 +130,7 @@ async fn a_restore_warns_if_the_clock_is_behind_the_revisions_of_the_backup() {
         let dir = node.dir.to_str().unwrap();
         let flags = ["--dir", dir, "--name", &node.name, "--client", &node.client, "--peer", &node.peer];
         let restored = snapshot("restore", &file, &[&flags, bump].concat()).succeeds();
-        assert_eq!(restored.out.contains("warning: the clock of this machine"), warns, "{restored:?}");
+        assert_eq!(restored.out.contains("warning: this machine's clock"), warns, "{restored:?}");
         node.start();
     }
 }

@@ -20,7 +20,7 @@ use crate::cluster::{Cluster, Node, PATIENCE, eventually};
 use crate::listeners::{put, ready, require_logins, root_token, start, status, words};
 use crate::pki::{Authority, BOTH, Issued, connector, host, openssl};
 
-const SHARED: &str = "clients and nodes have the same CA";
+const SHARED: &str = "clients and nodes share a CA";
 
 async fn opens_peer_port(connector: &dyn Connector, node: &Node) -> bool {
     let local = Local {

@@ -191,7 +191,7 @@ async fn a_node_keeps_its_certificate_if_the_new_one_is_of_another_authority() {
         fs::rename(other.file(file), own.file(file)).unwrap();
     }
     eventually("a write after the refusal", async || {
-        connects().await.filter(|()| cluster.nodes[0].log().contains("use the earlier certificates"))
+        connects().await.filter(|()| cluster.nodes[0].log().contains("keep using the previous certificates"))
     })
     .await;
 }

@@ -116,7 +116,7 @@ fn a_directory_with_the_data_of_etcd_stays_unchanged() {
                 command.args(urls(&free_addresses(2)));
             }
             let text = output(&mut command, code);
-            assert!(text.contains("the data of etcd") || text.contains("member/snap/db: damaged"), "{text}");
+            assert!(text.contains("etcd data") || text.contains("member/snap/db: damaged"), "{text}");
             assert_eq!(fs::read_dir(directory).unwrap().count(), 1, "{line}");
         }
     }

@@ -73,7 +73,7 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_directori
     println!("alone again after {:.1?}", began.elapsed());
     let after = cluster.nodes[survivor].serves().await;
     assert!(after.cluster_id != before.cluster_id && after.term > before.term && after.members.len() == 1);
-    cluster.nodes[behind].says("this node's cluster has ended").await;
+    cluster.nodes[behind].says("this node's cluster was replaced").await;
     assert_eq!(cluster.nodes[behind].ended().await.code(), Some(1));
     let written = load.check(&cluster).await;
     println!("{written} tokens acknowledged");
@@ -84,7 +84,7 @@ async fn one_survivor_continues_alone_and_the_others_return_with_empty_directori
     let expected = entries(stale);
     stale.start();
     assert_eq!((stale.ended().await.code(), entries(stale)), (Some(1), expected));
-    says(&refused(stale), &["this node's cluster has ended"]);
+    says(&refused(stale), &["this node's cluster was replaced"]);
     let said = stale.log().lines().last().unwrap().to_owned();
     says(
         &said,
@@ -152,7 +152,7 @@ async fn a_recovery_is_refused_while_the_cluster_has_a_leader_unless_forced() {
         let refused = recover(&cluster.nodes[at], &["--yes"]);
         let role = if at == learner { "learner. WARNING" } else { "voter\n" };
         says(&refused.out, &[&format!("role               {role}")]);
-        refused.fails(1, &["answers and knows a leader", "nothing was changed", "--others-are-lost"]);
+        refused.fails(1, &["is running and reports a leader", "nothing was changed", "--others-are-lost"]);
         assert!(cluster.nodes[before].is_running());
     }
     let name = cluster.nodes[away].name.clone();
@@ -217,9 +217,9 @@ async fn a_recovery_warns_if_the_clock_is_behind_the_last_write() {
     cluster.leader().await;
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     let node = &cluster.nodes[0];
-    assert!(!recover(node, &[]).out.contains("the clock of this machine"));
+    assert!(!recover(node, &[]).out.contains("this machine's clock"));
     let tomorrow = SystemTime::now() + Duration::from_hours(24);
     fs::File::open(node.dir.join("log/meta")).unwrap().set_modified(tomorrow).unwrap();
     let report = recover(node, &[]);
-    assert!(report.out.contains("WARNING: the clock of this machine"), "{report:?}");
+    assert!(report.out.contains("WARNING: this machine's clock"), "{report:?}");
 }

@@ -70,7 +70,7 @@ async fn an_invalid_change_is_refused_with_its_reason() {
     cluster.kvctl(&["leader", "move"]).await.fails(4, &["no other voter", "add one"]);
     let ghost = ["--peer", "127.0.0.1:1", "--client", "127.0.0.1:1", "--id", "00000000000000ab", "--voter"];
     let added = cluster.kvctl(&[&["member", "add", "ghost"][..], &ghost].concat()).await;
-    added.fails(1, &["does not answer at", "leave out --voter", "--force"]);
+    added.fails(1, &["is not responding at", "leave out --voter", "--force"]);
     let at = cluster.add();
     let (client, peer) = (cluster.nodes[at].client.clone(), cluster.nodes[at].peer.clone());
     let named = ["member", "add", "n7", "--peer", &peer, "--client", &client];
@@ -87,7 +87,7 @@ async fn an_invalid_change_is_refused_with_its_reason() {
     let both = format!("{},{client}", cluster.nodes[0].client);
     let status = cluster.kvctl(&["-e", &both, "status"]).await;
     assert!(status.out.contains("other cluster"), "{status:?}");
-    status.fails(1, &["of another cluster: "]);
+    status.fails(1, &["belong to another cluster: "]);
     assert_eq!(cluster.voters().await, ["n1"]);
     cluster.client().put(b"key", b"value").await.unwrap();
 }

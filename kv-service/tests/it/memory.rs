@@ -62,7 +62,7 @@ fn a_limit_changes_no_default_and_one_above_that_of_the_system_causes_a_warning(
     let (text, warnings) = settings(&["config"]);
     assert!(text.contains("quota = \"8GiB\"") && warnings.is_empty(), "{text}{warnings}");
     let (_, warnings) = settings(&["config", "--memory-limit=8000GiB"]);
-    assert!(warnings.contains("the system can kill the node"), "{warnings}");
+    assert!(warnings.contains("the node risks an OOM kill"), "{warnings}");
 }
 
 #[tokio::test]
@@ -194,7 +194,7 @@ async fn a_small_leader_hands_over_and_waits_without_an_alarm_until_it_has_more_
     })
     .await;
     write(&client, 0..260, 1).await;
-    cluster.nodes[0].says("does not fit into the 128 MiB").await;
+    cluster.nodes[0].says("does not fit into this node's 128 MiB").await;
     assert!(page(&cluster.nodes[0].client, "/readyz").contains("does not fit"));
     for node in &cluster.nodes {
         assert!(!node.status().await.unwrap().store.lacks_room);
@@ -209,7 +209,7 @@ async fn a_snapshot_that_does_not_fit_keeps_the_node_alive_and_not_ready() {
     write(&cluster.client(), 0..200, 1).await;
     eventually("a snapshot", async || (cluster.led().await.log.snapshot_index > 120).then_some(())).await;
     limit(&mut cluster, 0, 48);
-    cluster.nodes[0].says("does not fit into the 48 MiB").await;
+    cluster.nodes[0].says("does not fit into this node's 48 MiB").await;
     assert!(page(&cluster.nodes[0].client, "/readyz").contains("does not fit"));
     assert!(page(&cluster.nodes[0].client, "/livez").contains(" 200 "));
     let reason = page(&cluster.nodes[0].client, "/readyz");

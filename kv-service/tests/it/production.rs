@@ -102,7 +102,7 @@ async fn a_killed_leader_is_replaced_without_an_election_timeout() {
 #[tokio::test]
 async fn the_restricted_user_can_take_the_tour_within_its_prefix() {
     let deployment = Deployment::start(Cluster::plan(1, &[]));
-    deployment.run("put hello world").fails(7, &["no role"]);
+    deployment.run("put hello world").fails(7, &["none of the user's roles"]);
     deployment.run("put app/hello world").succeeds();
     deployment.prints("incr app/visits", "1");
     deployment.run("cas app/hello world there").succeeds();
@@ -215,5 +215,5 @@ async fn a_delete_is_reversed_by_undo_and_by_a_point_in_time_restore() {
     node.start();
     cluster.nodes = vec![node];
     deployment.prints("get app/color", "blue");
-    deployment.run("put hello world").fails(7, &["no role"]);
+    deployment.run("put hello world").fails(7, &["none of the user's roles"]);
 }

@@ -49,7 +49,7 @@ async fn hands_over(cluster: &Cluster, client: &Client, slow: usize) {
         assert_eq!(failures + later_failures, 0);
         assert!(median < Duration::from_millis(20) && back_after < Duration::from_secs(10));
     }
-    cluster.nodes[slow].says("transferring leadership, because the disk of this node").await;
+    cluster.nodes[slow].says("transferring leadership, because this node's disk").await;
 }
 
 #[tokio::test]
@@ -69,7 +69,7 @@ async fn timed_a_slow_leader_hands_over_only_if_the_other_disks_are_fast() {
     println!("all disks slow: {changes} changes of the leader, a median of {median:.1?}");
     assert!(changes <= 1.0, "{changes} changes of the leader");
     for node in &cluster.nodes {
-        assert!(!node.log().contains("the disk of this node is slow"), "{} has handed over", node.name);
+        assert!(!node.log().contains("this node's disk is slow"), "{} has handed over", node.name);
     }
 
     let leader = cluster.leader().await;

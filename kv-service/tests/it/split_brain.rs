@@ -41,7 +41,7 @@ async fn old_members_stop_at_the_survivor_and_stay_stopped_until_the_operator_go
     assert_eq!(cluster.nodes[0].own_client().put("key", "new").await.unwrap().revision, revision + 5001);
     for node in &mut cluster.nodes[1..] {
         assert_eq!(node.ended().await.code(), Some(1));
-        says(&node.log(), &["this node's cluster has ended", "etcdctl member add"]);
+        says(&node.log(), &["this node's cluster was replaced", "etcdctl member add"]);
     }
     cluster.nodes[0].kill();
     for node in &mut cluster.nodes[1..] {
@@ -79,9 +79,9 @@ async fn the_flag_for_a_new_cluster_has_the_checks_of_a_recovery_and_acts_once()
     cluster.leader().await;
     cluster.nodes[0].start_with(&[FORCE]);
     assert_eq!(cluster.nodes[0].ended().await.code(), Some(1));
-    says(&cluster.nodes[0].log(), &["knows a leader", "remove --force-new-cluster"]);
+    says(&cluster.nodes[0].log(), &["reports a leader", "remove --force-new-cluster"]);
     cluster.nodes[1..].iter_mut().for_each(Node::wipe);
-    says(&refused(&cluster.nodes[0]), &["The refusal lasts", "--others-are-lost"]);
+    says(&refused(&cluster.nodes[0]), &["Recovery stays blocked", "--others-are-lost"]);
     cluster.nodes[0].start_with(&["--others-are-lost"]);
     assert_eq!(
         cluster.nodes[0].own_client().put("key", "new").await.unwrap().revision,
@@ -130,8 +130,8 @@ async fn a_recovery_takes_the_flags_and_the_variables_of_etcd() {
         let output = command.envs(has_variable.then_some(("ETCD_DATA_DIR", &dir))).output().unwrap();
         Said::of(output, Duration::ZERO)
     };
-    recover(&["--name", "n1", "--data-dir", dir.to_str().unwrap()], false).fails(1, &["knows a leader"]);
-    recover(&["etcd", "--name=n1"], true).fails(1, &["knows a leader"]);
+    recover(&["--name", "n1", "--data-dir", dir.to_str().unwrap()], false).fails(1, &["reports a leader"]);
+    recover(&["etcd", "--name=n1"], true).fails(1, &["reports a leader"]);
     cluster.nodes[1..].iter_mut().for_each(Node::kill);
     says(&recover(&["--bump-revision", "7"], true).succeeds().out, &["only voter", "etcdctl member add"]);
 }
@@ -162,7 +162,7 @@ async fn empty_nodes_that_have_met_an_old_node_answer_probes_and_form_a_cluster_
         eventually("the end of the leader", async || old.status().await?.leader_id.is_none().then_some(()))
             .await;
         let reason = if token == "new" {
-            "has another cluster token"
+            "has a different cluster token"
         } else {
             "cannot tell this node its reserved id"
         };

@@ -117,7 +117,7 @@ async fn a_noisy_client_and_its_prefix_are_named_among_100_quiet_ones() {
     let first = said.out.lines().skip_while(|line| !line.starts_with("CLIENT")).nth(1).unwrap();
     assert!(first.starts_with("127.0.1.200 ") && first.ends_with(prefix), "{said:?}");
     assert!(
-        said.err.contains(&format!("{} does not answer", cluster.nodes[(leader + 2) % 3].name)),
+        said.err.contains(&format!("{} is not responding", cluster.nodes[(leader + 2) % 3].name)),
         "{said:?}"
     );
 }
@@ -174,7 +174,7 @@ async fn with_logins_only_root_sees_the_counts() {
     client.put("app/1", "x").await.unwrap();
     let _waiting = tokio::spawn(async move { client.watch("app/2").next().await });
 
-    cluster.kvctl(&["top"]).await.fails(7, &["requires a user"]);
+    cluster.kvctl(&["top"]).await.fails(7, &["requires authentication"]);
     cluster.kvctl(&[&["top"], &ann[..]].concat()).await.fails(7, &[]);
     eventually("the watch of ann", async || {
         let report = top(&cluster, &root).await;

@@ -44,7 +44,7 @@ async fn a_trial_ends_by_one_command_when_all_members_answer() {
 
     let down = cluster.follower().await;
     cluster.nodes[down].kill();
-    cluster.kvctl(&["upgrade", "finish"]).await.fails(4, &[&cluster.nodes[down].name, "does not answer"]);
+    cluster.kvctl(&["upgrade", "finish"]).await.fails(4, &[&cluster.nodes[down].name, "is not responding"]);
     cluster.nodes[down].start();
     cluster.has_versions(HELD, &[HELD; 3]).await;
 

@@ -117,7 +117,7 @@ async fn a_user_can_use_only_the_keys_of_its_roles() {
     assert!(changed.wait().unwrap().success());
     assert!(matches!(ann.put("app/1", "y").await, Err(Error::NotApplied(Cause::Refused(_)))));
 
-    cluster.kvctl(&["get", "secret"]).await.fails(7, &["requires a user", "--user NAME"]);
+    cluster.kvctl(&["get", "secret"]).await.fails(7, &["requires authentication", "--user NAME"]);
     let arguments: Vec<_> =
         ["get", "secret", "-o", "raw"].into_iter().chain(root.iter().map(|text| &**text)).collect();
     assert_eq!(cluster.kvctl(&arguments).await.succeeds().out, "1");
@@ -274,7 +274,10 @@ async fn a_node_that_restarts_without_a_leader_still_requires_a_login() {
     cluster.nodes[0].start();
     let page = async || Some(get(&address, "/metrics", None).await).filter(|page| !page.is_empty());
     assert!(eventually("an answer", page).await.starts_with("HTTP/1.1 401"));
-    cluster.kvctl(&["get", "secret", "--consistency", "serializable"]).await.fails(7, &["requires a user"]);
+    cluster
+        .kvctl(&["get", "secret", "--consistency", "serializable"])
+        .await
+        .fails(7, &["requires authentication"]);
 }
 
 /// A backup must not contain the key that signs login tokens. To search for the key, the test tries to

@@ -148,7 +148,7 @@ impl Stopwatch {
         if total >= SLOW_WRITE && now >= self.quiet_until {
             self.quiet_until = now + QUIET;
             tracing::warn!(
-                "a write took {total:.0?}: {queue:.0?} in the queue of this node, {disk:.0?} for its disk, \
+                "a write took {total:.0?}: {queue:.0?} in this node's queue, {disk:.0?} for its disk, \
                  {quorum:.0?} until a majority had it, {apply:.0?} to apply it"
             );
         }

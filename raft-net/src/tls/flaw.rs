@@ -36,7 +36,7 @@ pub(super) enum Reason {
     )]
     NoAuthority,
     #[error(
-        "is an intermediate CA without X.509 version 3: reissue it with basicConstraints=critical,CA:TRUE"
+        "is an intermediate CA, but does not use X.509 version 3: reissue it with basicConstraints=critical,CA:TRUE"
     )]
     OldIntermediate,
     #[error(

@@ -48,7 +48,9 @@ impl<T> Watched<T> {
                 tracing::info!(file = ?files[0].path, "reloaded the {what} for new connections");
                 self.value = value.into();
             }
-            Err(error) if has_changed => tracing::error!("{error}; connections use the earlier {what}"),
+            Err(error) if has_changed => {
+                tracing::error!("{error}; connections keep using the previous {what}")
+            }
             Err(_reported) => {}
         }
         self.files = files;

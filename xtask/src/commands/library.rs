@@ -271,7 +271,7 @@ fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
         Command::new(&old).arg(dir(2)).args([&addresses[2], &founders]).stdin(Stdio::null()).output()?;
     let refusal = String::from_utf8_lossy(&refusal.stderr);
     ensure!(
-        refusal.contains("the program has version 1"),
+        refusal.contains("this binary is at version 1"),
         "the old program did not refuse to start: {refusal}"
     );
     Ok(())

@@ -60,7 +60,7 @@ fn answers(asked: &[StatusResult]) -> impl Iterator<Item = &NodeStatus> {
 /// Describes the members that are running but did not respond at their client addresses.
 pub(crate) fn out_of_reach(asked: &[StatusResult]) -> Option<String> {
     let symptoms = [
-        (Reach::Unreachable, "do not work from this machine, as behind a port-forward"),
+        (Reach::Unreachable, "are unreachable from this machine (for example, behind a port-forward)"),
         (Reach::Late, "did not answer this machine in time (try a longer --timeout)"),
     ];
     let mut notes = Vec::new();
@@ -69,7 +69,7 @@ pub(crate) fn out_of_reach(asked: &[StatusResult]) -> Option<String> {
         let names: BTreeSet<_> = statuses.map(|status| printable(&status.name)).collect();
         if !names.is_empty() {
             let names = Vec::from_iter(names).join(", ");
-            notes.push(format!("these members run, but their client addresses {symptom}: {names}"));
+            notes.push(format!("these members are running, but their client addresses {symptom}: {names}"));
         }
     }
     (!notes.is_empty()).then(|| notes.join("; "))
@@ -130,10 +130,10 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
         let remedy = match (answers().next(), refusal) {
             (None, Some(remedy)) => remedy,
             (None, None) => {
-                "check that kvd runs on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
+                "check that kvd is running on the nodes, and that their addresses are correct (-e, KV_ENDPOINTS). With \
                  --etcdctl, kvctl reads etcdctl's environment variables instead, and uses port 2379"
             }
-            (Some(_), _) => "the nodes that answer belong to no cluster: kvctl status shows why",
+            (Some(_), _) => "the reachable nodes belong to no cluster: kvctl status shows why",
         };
         return remedy.to_owned();
     };
@@ -151,7 +151,7 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
              permanently lost, rather than just unreachable from this machine, see kvd recover --help"
         };
         return format!(
-            "a majority of the {} voters must run, but there is no answer from {}: {advice}",
+            "a majority of the {} voters must be running, but there is no response from {}: {advice}",
             voters.len(),
             down.into_iter().map(printable).collect::<Vec<_>>().join(", "),
         );
@@ -169,7 +169,7 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
     match (problem, leader) {
         (Some((name, message)), _) => format!("{}: {}", printable(name), printable(message)),
         (None, Some(leader)) => {
-            format!("{} leads: try again, or use a longer --timeout", printable(&leader.name))
+            format!("{} is the leader: try again, or use a longer --timeout", printable(&leader.name))
         }
         (None, None) => {
             "a quorum of voters is running, but there is no leader: try again; if that does not help, \

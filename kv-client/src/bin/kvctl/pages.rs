@@ -95,7 +95,7 @@ pub(crate) async fn request<'a>(
     }
     let request = request.body(String::new())?;
     let response = server.wait(requests.send_request(request)).await;
-    let response = response.context("the node does not answer")??;
+    let response = response.context("the node is not responding")??;
     let needs_login = response.headers().contains_key(WWW_AUTHENTICATE);
     let problem = match response.status() {
         StatusCode::UNAUTHORIZED if needs_login => match global.login.credentials {

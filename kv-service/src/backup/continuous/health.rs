@@ -180,7 +180,7 @@ impl Health {
         drop(state);
         if is_behind {
             tracing::warn!(
-                "the backup to {target} may lack the last writes of this node; the next leader will upload them, so keep the \
+                "the backup to {target} may be missing this node's last writes; the next leader will upload them, so keep the \
                  data directories until kvd snapshot verify shows revision {}",
                 journal.revision()
             );

@@ -182,7 +182,7 @@ impl Maintenance<'_> {
 
 fn describe_refusal(error: &io::Error) -> String {
     format!(
-        "keeps old objects: {error}. Allow the node to delete objects, or set --backup-retention longer than the \
+        "still contains expired objects: {error}. Allow the node to delete objects, or set --backup-retention longer than the \
          target's own expiry rule"
     )
 }

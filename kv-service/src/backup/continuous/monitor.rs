@@ -172,7 +172,7 @@ fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<
     });
     let Some(other) = others.iter().max_by_key(|other| other.end().time_ms) else { return Ok(None) };
     Ok(Some(format!(
-        "also has the earlier cluster {} with {}, but this cluster has started empty. If it has lost its data, restore that \
+        "also has the earlier cluster {} with {}, but this cluster started empty. If it has lost its data, restore that \
          backup with kvd snapshot restore. Otherwise move that directory away, or give this cluster its own target",
         other.directory.cluster,
         crate::config::time::shown(other.end())

@@ -105,7 +105,8 @@ impl Reader<'_> {
     }
 
     pub(super) fn missing_full(&self, chain: &Chain) -> Option<String> {
-        let problem = "is missing: the full backup of these entries was removed, or is not finished";
+        let problem =
+            "is missing: the full backup that these entries build on was removed, or is not finished";
         chain.fulls().next().is_none().then(|| format!("{}/{}/*.kvd {problem}", self.location, chain.path))
     }
 

@@ -452,7 +452,7 @@ impl ContinuousBackup {
             Err(TimeLookupError::Several(cuts)) => {
                 let range = |cut: &Cut| format!("from {} to {}", cut.revisions.0, cut.revisions.1);
                 refused(format!(
-                    "a clock jumped backwards, so {} has this time more than once: choose a revision {} with --to-revision",
+                    "a clock jumped backwards, so {} contains this timestamp more than once: choose a revision {} with --to-revision",
                     self.location,
                     cuts.iter().map(range).collect::<Vec<_>>().join(", or ")
                 ))
@@ -534,7 +534,7 @@ impl ContinuousBackup {
             (None, None) => "it has no full backup yet".to_owned(),
         };
         BackupError::Options {
-            reason: format!("{} does not have this restore point; {advice}", self.location),
+            reason: format!("{} does not contain this restore point; {advice}", self.location),
         }
     }
 

@@ -165,7 +165,7 @@ impl ContinuousBackup {
                 shown(later.start())
             ),
             (None, _) => format!(
-                "the backup ends with {end}, and the cluster has revision {}: kvctl doctor shows why. For a mistake \
+                "the backup ends with {end}, but the cluster is at revision {}: kvctl doctor shows why. For a mistake \
                  before the end of the backup, say when it ended with --as-of",
                 args.revision
             ),
@@ -185,7 +185,10 @@ impl ContinuousBackup {
             (revision, None) => Goal::Revision(revision.unwrap_or(args.revision)),
         };
         let refusal = if as_of.locate(earlier.moment).is_gt() {
-            Some(format!("--as-of is before {}: set it to the end of the mistake", shown(earlier.moment)))
+            Some(format!(
+                "--as-of is before {}: set it to when the unwanted changes ended",
+                shown(earlier.moment)
+            ))
         } else if as_of.locate(chain.end()).is_lt() {
             Some(self.ends_early(chain, args))
         } else {

@@ -59,7 +59,7 @@ impl Member {
 
 /// Why etcd's data cannot be used. It is the source of a [`BackupError::Read`].
 #[derive(Debug, thiserror::Error)]
-#[error("contains the data of etcd, which is unchanged: {0}")]
+#[error("contains etcd data, which is unchanged: {0}")]
 pub(crate) struct Unusable(pub(crate) String);
 
 /// An etcd data directory.
@@ -198,12 +198,12 @@ impl EtcdDirectory {
         let flags = self.restore_flags();
         let Some(position) = self.position_among_others() else {
             return format!(
-                "{doubt}. To keep all writes, start etcd on the directory {again}. To give up the last writes instead, {}",
+                "{doubt}. To keep all writes, start etcd on the directory {again}. To discard the last writes instead, {}",
                 unproven(&self.dir, &flags)
             );
         };
         format!(
-            "{doubt} ({position}). To keep all writes, start the whole etcd cluster {again}. To give up the last writes \
+            "{doubt} ({position}). To keep all writes, start the whole etcd cluster {again}. To discard the last writes \
              instead, copy {MEMBER}/{ETCD_DATABASE} to each member as saved.db, and run there, with its own name and \
              URL: {}",
             restore(&self.dir, "saved.db --skip-hash-check", &flags)
@@ -213,7 +213,7 @@ impl EtcdDirectory {
     pub(in crate::backup) fn position_among_others(&self) -> Option<String> {
         (self.members.len() != 1).then(|| {
             format!(
-                "the log ends with entry {} of term {}, and other members can have later ones: use the directory of the \
+                "the log ends with entry {} of term {}, and other members may have newer entries: use the directory of the \
                  member with the highest term, and then the highest entry",
                 self.log.last_index, self.log.last_term
             )

@@ -215,12 +215,12 @@ impl Log {
         let has_gap = (applied + 1..).zip(&self.unapplied).any(|(expected, entry)| entry.index != expected);
         if self.snapshot > applied || has_gap {
             return Some(format!(
-                "its database ends at entry {applied}, but its log continues from a later state"
+                "its database ends at entry {applied}, but the entries that follow are missing from its WAL"
             ));
         }
         if self.last_index.max(self.snapshot) < applied {
             return Some(format!(
-                "its database has entry {applied}, but its log ends at entry {}",
+                "its database has applied entry {applied}, but its log ends at entry {}",
                 self.last_index
             ));
         }
@@ -235,7 +235,7 @@ impl Log {
             _ if let Some(gap) = self.gap() => Some(gap),
             0 => None,
             count => Some(format!(
-                "its database ends at entry {applied}, and lacks {count} later changes from its WAL"
+                "its database ends at entry {applied}, and is missing {count} later changes from its WAL"
             )),
         }
     }
@@ -358,8 +358,8 @@ mod tests {
             None,
             "a leader has replaced the puts"
         );
-        assert!(doubt(&[(1, PUT), (2, LOGIN), (3, PUT)], 1).unwrap().contains("lacks 1 later"));
-        assert!(doubt(&[(3, b"")], 1).unwrap().contains("a later state"));
+        assert!(doubt(&[(1, PUT), (2, LOGIN), (3, PUT)], 1).unwrap().contains("is missing 1 later"));
+        assert!(doubt(&[(3, b"")], 1).unwrap().contains("the entries that follow are missing"));
         assert!(doubt(&[(1, PUT)], 2).unwrap().contains("its log ends"));
         assert!(doubt(&[(1, PUT), (2, b"\x08")], 1).is_some(), "an unknown request can be a change");
     }

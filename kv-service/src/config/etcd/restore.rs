@@ -86,7 +86,9 @@ impl RestoreArgs {
         is_set: impl Fn(&str) -> bool,
     ) -> Result<(), String> {
         if self.mark_compacted != (self.bump_revision > 0) {
-            return Err("--bump-revision and --mark-compacted go together: set both or neither".into());
+            return Err(
+                "--bump-revision and --mark-compacted must be used together: set both or neither".into()
+            );
         }
         let has_urls = self.initial_cluster.is_some() || self.initial_advertise_peer_urls.is_some();
         if !has_urls && self.data_dir.is_none() && !is_set("initial_cluster_token") {

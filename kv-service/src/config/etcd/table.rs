@@ -242,7 +242,7 @@ const TABLE: &[Group] = &[
             "sets `--etcd-wal-dir`, which is used only for a takeover; kvd keeps its own log in the data directory",
         ),
     ),
-    (&[("snapshot-count", Number)], Unneeded("kvd takes snapshots by the size of the log")),
+    (&[("snapshot-count", Number)], Unneeded("kvd takes snapshots based on log size")),
     (
         &[
             ("max-snapshots", Number),
@@ -250,7 +250,7 @@ const TABLE: &[Group] = &[
             ("snapshot-catchup-entries", Number),
             ("experimental-snapshot-catchup-entries", Number),
         ],
-        Ignored("kvd takes snapshots by the size of the log, and removes old files itself"),
+        Ignored("kvd takes snapshots based on log size, and removes old files itself"),
     ),
     (
         &[

@@ -15,7 +15,7 @@ use crate::node::StartError;
 use crate::node::data_dir::{DataDirectory, Mark};
 use crate::store::MIN_SKIPPED;
 
-const LASTING_REFUSAL: &str = "The refusal lasts until this node starts without the flag. To start as a member, remove \
+const LASTING_REFUSAL: &str = "Recovery stays blocked until this node starts without the flag. To start as a member, remove \
     --force-new-cluster";
 
 pub(in crate::daemon) async fn force_once<F: Fs>(

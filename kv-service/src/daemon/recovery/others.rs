@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub enum Alive {
     /// The cluster has a leader.
     #[error(
-        "{by} answers and knows a leader, node {leader}: the cluster still works, so start this node as before. (If that \
+        "{by} is running and reports a leader, node {leader}: the cluster still works, so start this node as before. (If that \
          leader has just stopped, and a majority is permanently lost, add \
          --others-are-lost)"
     )]

@@ -118,7 +118,7 @@ impl Reason {
                     "the node at {address} is not part of this takeover: start it with its own data, or {correct}"
                 )
             }
-            Self::Asking { address } => format!("the node listed as {address} has not answered yet"),
+            Self::Asking { address } => format!("the node listed as {address} has not responded yet"),
             Self::Silent { address, why } => {
                 format!("the node listed as {address} does not answer ({why}): start it, or {correct}")
             }
@@ -182,7 +182,7 @@ impl Reason {
                  connect"
             ),
             Self::OtherToken { peer, address, cluster_id } => format!(
-                "{peer} at {address} belongs to cluster {cluster_id}, and has another cluster token. To create a new \
+                "{peer} at {address} belongs to cluster {cluster_id}, and has a different cluster token. To create a new \
                  cluster, start that node with an empty data directory and this node's token. To join its cluster, {}",
                 remedies.add_new
             ),
@@ -299,7 +299,7 @@ pub(super) fn superseded(
         },
     );
     format!(
-        "this node's cluster has ended: {recovered}, so cluster {own} must not serve requests. The data directory was \
+        "this node's cluster was replaced: {recovered}, so cluster {own} must not serve requests. The data directory was \
          kept, and may hold acknowledged writes that the new cluster lacks. To keep them and continue the old cluster, \
          stop the recovered node, remove the file {} on each old member, and start those members. To join the new \
          cluster instead, keep a copy of the directory, and {}",

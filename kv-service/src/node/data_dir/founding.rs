@@ -25,7 +25,7 @@ const UNFINISHED: &str = "restore.part";
 pub(crate) enum FoundingError {
     #[error(transparent)]
     Folder(#[from] FolderError),
-    #[error("data directory {}: has data already; nothing was changed: move the data aside, or choose another directory", path.display())]
+    #[error("data directory {}: already contains data; nothing was changed: move the data aside, or choose another directory", path.display())]
     NotEmpty { path: PathBuf },
     #[error("data directory {}: cannot {doing}: {source}; check the disk, and empty the directory", path.display())]
     Write { doing: &'static str, path: PathBuf, source: io::Error },

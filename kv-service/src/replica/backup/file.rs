@@ -100,7 +100,7 @@ pub(super) fn read(path: &Path) -> io::Result<(Head, State)> {
     let covered = file.metadata()?.len().checked_sub(CHECKSUM_BYTES).filter(|bytes| *bytes >= START_BYTES);
     let covered = covered.ok_or_else(damaged)?;
     if take(&mut file)? != *MAGIC {
-        return Err(invalid("is not a file from `save_backup`"));
+        return Err(invalid("was not written by `save_backup`"));
     }
     let format = u32::from_le_bytes(take(&mut file)?);
     if format != FORMAT {

@@ -166,7 +166,7 @@ impl<'a> Pair<'a> {
             };
             self.changes.misread.push(format!("`{}` {change}", joined(place, &field.path)));
         } else if let Some((from, _)) = moves(&old_names, &new_names).first() {
-            self.changes.misread.push(format!("`{}` has another position", joined(place, old_names[*from])));
+            self.changes.misread.push(format!("`{}` has changed position", joined(place, old_names[*from])));
         } else {
             for (old, new) in written.iter().zip(read) {
                 let place = joined(place, &old.path);
@@ -212,7 +212,7 @@ impl<'a> Pair<'a> {
                 moves(&old_names, &new_names).into_iter().find(|(from, to)| !is_name_reused(*from, *to))
         {
             let name = old_names[from];
-            self.changes.misread.push(format!("the variant `{name}` of `{place}` has another position"));
+            self.changes.misread.push(format!("the variant `{name}` of `{place}` has changed position"));
             return;
         }
         for (position, old) in written.iter().enumerate() {

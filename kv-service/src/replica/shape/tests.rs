@@ -113,17 +113,17 @@ fn a_change_that_misreads_is_named() {
     misreads::<Pay<u8>, Pay<u16>>("`it.amount` was u8, and is u16");
     misreads::<Pay<f32>, Pay<f64>>("`it.amount` was f32, and is f64");
     misreads::<Pay<u64>, Pay<Option<u64>>>("`it.amount` was u64, and is an Option");
-    misreads::<Pay<u64>, Swapped>("`it.from` has another position");
+    misreads::<Pay<u64>, Swapped>("`it.from` has changed position");
     misreads::<Pay<u64>, Longer>("`it.note` is new");
     misreads::<Longer, Pay<u64>>("`it.note` is removed");
-    misreads::<Vec<Role>, Vec<Inserted>>("the variant `Guest` of `it[]` has another position");
+    misreads::<Vec<Role>, Vec<Inserted>>("the variant `Guest` of `it[]` has changed position");
     misreads::<Tree<u64>, Tree<i64>>("`it::Leaf` was u64, and is i64");
     misreads::<Guarded<u64>, Guarded<i64>>("`it.last` was u64, and is i64");
-    misreads::<Alias, Swapped>("`it.from|payer` has another position");
-    misreads::<Aliased, Inserted>("the variant `Guest|Visitor` of `it` has another position");
+    misreads::<Alias, Swapped>("`it.from|payer` has changed position");
+    misreads::<Aliased, Inserted>("the variant `Guest|Visitor` of `it` has changed position");
     misreads::<BTreeMap<Never, u64>, BTreeMap<Never, i64>>("`it[].value` was u64, and is i64");
     misreads::<(Name, Box<str>, u64), (Name, Box<str>, i64)>("`it.2` was u64, and is i64");
-    misreads::<Guarded<Pay<u64>>, Guarded<Swapped>>("`it.last.from` has another position");
+    misreads::<Guarded<Pay<u64>>, Guarded<Swapped>>("`it.last.from` has changed position");
     misreads::<BTreeMap<(Role, String), u64>, BTreeMap<(Role, String), i64>>(
         "`it[].value` was u64, and is i64",
     );
@@ -169,7 +169,7 @@ fn a_reused_variant_name_only_warns_if_the_payload_has_stayed_in_place() {
     warns::<New<u64, (u64, bool)>, Old<u64>>();
     warns::<Old<Vec<u64>>, New<Vec<u64>, Vec<String>>>();
     warns::<Nested, NewNested>();
-    let moved = "the variant `Put` of `it` has another position";
+    let moved = "the variant `Put` of `it` has changed position";
     misreads::<Old<u64>, New<u64, u64>>(moved);
     misreads::<Old<u32>, New<u32, u64>>(moved);
     misreads::<Old<u64>, New<i64, (u64, bool)>>(moved);

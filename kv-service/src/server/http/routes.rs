@@ -120,7 +120,7 @@ fn not_found() -> Route {
 /// Rejects a v2 API request with 404, as etcd does when v2 is disabled. v2 clients display `message` and `cause`.
 fn no_v2() -> Response<Outgoing> {
     let error = json!({
-        "message": "kvd does not serve the v2 API of etcd",
+        "message": "kvd does not serve etcd's v2 API",
         "cause": "use a client of the v3 API, for example etcdctl with ETCDCTL_API=3",
     });
     let mut response = Encoding::Json.whole(format!("{error}\n").into());

@@ -40,14 +40,14 @@ pub(crate) fn busy() -> Status {
 
 /// The error for a new connection when the node already serves the maximum number of clients.
 pub(crate) fn too_many_clients() -> Status {
-    Status::new(Code::Unavailable, "the node serves its maximum number of clients: use another node")
+    Status::new(Code::Unavailable, "the node has reached the maximum number of clients: use another node")
 }
 
 /// The error for a new connection when the node needs its remaining memory for stored data.
 pub(crate) fn no_memory_for_clients() -> Status {
     Status::new(
         Code::Unavailable,
-        "the node serves its maximum number of clients for its memory: use another node, or delete keys",
+        "the node has reached the maximum number of clients that its memory allows: use another node, or delete keys",
     )
 }
 

@@ -125,7 +125,10 @@ impl Api {
         } else if let Some((user, _)) = self.certificate_user().and_then(|name| access.find(name)) {
             return Ok(self.for_user(user));
         }
-        let mut response = text(StatusCode::UNAUTHORIZED, "the cluster requires a user and a password\n");
+        let mut response = text(
+            StatusCode::UNAUTHORIZED,
+            "the cluster requires authentication with a user name and password\n",
+        );
         let scheme = HeaderValue::from_static("Basic realm=\"kvd\", charset=\"UTF-8\"");
         response.headers_mut().insert(WWW_AUTHENTICATE, scheme);
         Err(response)

@@ -137,7 +137,7 @@ impl Account {
             tracing::warn!(
                 streams,
                 bytes,
-                "reset streams with unread responses to free memory: repair these clients, or raise --request-memory"
+                "reset streams with unread responses to free memory: fix these clients, or raise --request-memory"
             );
         }
     }

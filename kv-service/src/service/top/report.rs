@@ -81,8 +81,8 @@ pub(super) fn create(nodes: &[Node], stored: Option<&Stored>, access: &Access, r
 
 fn node((name, counts): &Node) -> Value {
     let problem = counts.as_ref().err().map(|missing| match missing {
-        Missing::Silent => "does not answer, so its clients are missing",
-        Missing::OldRelease => "runs an older release of kvd, so its clients are missing: upgrade it",
+        Missing::Silent => "is not responding, so its clients are not shown",
+        Missing::OldRelease => "runs an older release of kvd, so its clients are not shown: upgrade it",
     });
     let seconds = counts.as_ref().ok().map(|counts| counts.millis as f64 / 1e3);
     json!({ "name": printable(name), "seconds": seconds, "problem": problem })

@@ -289,5 +289,5 @@ async fn an_intermediate_of_version_1_signs_nothing() {
             chains.expect(true, &[own, old, "middle-a"]);
         }
     }
-    chains.check().await.nodes[0].says("intermediate CA without X.509 version 3").await;
+    chains.check().await.nodes[0].says("intermediate CA, but does not use X.509 version 3").await;
 }

@@ -71,7 +71,7 @@ async fn a_real_bucket_gets_each_revision_and_large_full_backups() {
     assert!(heads.lock().unwrap()[0].contains("Proxy-Authorization: Basic dXNlcjp3b3Jk"));
     node.program.env("AWS_SECRET_ACCESS_KEY", "wrong").env("AWS_PROFILE", "other");
     snapshot(&node.program, &["verify", TARGET])
-        .fails(1, &["SignatureDoesNotMatch", "ignores the variable AWS_PROFILE"]);
+        .fails(1, &["SignatureDoesNotMatch", "ignores the environment variable AWS_PROFILE"]);
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn a_bucket_with_object_lock_that_refuses_deletes_gets_its_backup_and_no_r
     cluster.nodes[0].start();
     cluster.nodes[0].says("stored a full backup").await;
     let revision = cluster.client().put("key", "value").await.unwrap().revision;
-    cluster.nodes[0].says("keeps old objects").await;
+    cluster.nodes[0].says("still contains expired objects").await;
     let count = |method: &str| {
         bucket.state().requests.iter().filter(|(own, key)| own == method && key.ends_with(".kvd")).count()
     };

@@ -57,7 +57,7 @@ async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_on
 
     fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
     cluster.nodes[0].start();
-    cluster.nodes[0].says("but this cluster has started empty").await;
+    cluster.nodes[0].says("but this cluster started empty").await;
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
     assert!(doctor.code == Some(1) && doctor.out.contains("also has the earlier cluster"), "{doctor:?}");
 }
@@ -73,7 +73,7 @@ async fn a_stop_that_cannot_store_the_last_writes_says_so_and_the_backup_gets_to
     fs::rename(&target, &away).unwrap();
     cluster.client().put("key", "value").await.unwrap();
     assert!(cluster.nodes[0].terminate().await.success());
-    assert!(cluster.nodes[0].log().contains("may lack the last writes"));
+    assert!(cluster.nodes[0].log().contains("may be missing this node's last writes"));
     for command in ["verify", "list"] {
         snapshot(&kvd(), &[command, text(&away), "--max-age", "1h"]).succeeds();
         let said = snapshot(&kvd(), &[command, text(&away), "--max-age", "1ms"]);
@@ -97,7 +97,7 @@ async fn members_get_no_moment_that_could_differ_between_them() {
             &[&["restore", text(&target), "--initial-cluster", members], &own[..], more].concat(),
         )
     };
-    run(&["--to-time", "1s ago"]).fails(2, &["counts from now", "use --to-time 2"]);
+    run(&["--to-time", "1s ago"]).fails(2, &["relative to the current time", "use --to-time 2"]);
     let refused = eventually("a refusal", async || {
         _ = fs::remove_dir_all(&dir);
         Some(run(&[])).filter(|said| said.code != Some(0))

@@ -121,7 +121,7 @@ async fn an_announced_address_keeps_the_tls_of_its_member() {
     cluster.nodes[2].join_instead(&announced);
     run(&mut cluster.nodes[2], "http", &announced, &flags);
     gets_only_tls(&socket).await;
-    cluster.nodes[2].says("its settings have the other scheme").await;
+    cluster.nodes[2].says("its settings use a different URL scheme").await;
 }
 
 #[tokio::test]

@@ -329,7 +329,7 @@ async fn a_node_outlasts_its_promise_before_it_starts_with_a_shorter_election_ti
     assert!(began.elapsed() >= Duration::from_secs(2));
     node.restart_with(&[]);
     node.own_client().put("key", "value").await.unwrap();
-    assert_eq!(node.log().matches("can still hold a lease").count(), 1);
+    assert_eq!(node.log().matches("may still hold a lease").count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

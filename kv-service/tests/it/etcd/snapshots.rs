@@ -105,7 +105,7 @@ fn a_cut_snapshot_and_a_directory_of_etcd_are_refused() {
     assert!(!dir.exists());
     fs::create_dir_all(dir.join("member/snap")).unwrap();
     fs::write(dir.join("member/snap/db"), &bytes).unwrap();
-    restore(&cluster, 0, Path::new(OF_ETCD), &[]).fails(2, &["data of etcd"]);
+    restore(&cluster, 0, Path::new(OF_ETCD), &[]).fails(2, &["contains etcd data"]);
     fs::remove_dir_all(dir.join("member")).unwrap();
     assert_eq!(fs::read_dir(dir).unwrap().count(), 0);
     let said = restore(&cluster, 0, &file, &["--skip-hash-check", "--bump-revision=100", "--mark-compacted"]);

@@ -130,7 +130,7 @@ async fn each_request_of_the_v2_api_gets_an_explanation() {
             let answer =
                 exchange(&TcpConnector, &node.client, &request(method, path, b"", b""), PATIENCE).await;
             assert!(
-                answer.starts_with("HTTP/1.1 404") && answer.contains("not serve the v2 API"),
+                answer.starts_with("HTTP/1.1 404") && answer.contains("not serve etcd's v2 API"),
                 "{answer}"
             );
         }

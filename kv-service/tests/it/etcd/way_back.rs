@@ -82,7 +82,7 @@ async fn the_directory_of_a_stopped_member_converts_with_its_last_write() {
     convert(&dir.join("log"), &file, "etcd", None).fails(1, &["contains no kvd log"]);
     for format in ["kvd", "etcd"] {
         let said = convert(&dir, &file, format, None).succeeds();
-        assert!(said.out.contains("count as committed"), "{said:?}");
+        assert!(said.out.contains("treated as committed"), "{said:?}");
         assert_eq!(
             [is_database(&file), said.out.contains("--quota-backend-bytes=2147483648")],
             [format == "etcd"; 2]

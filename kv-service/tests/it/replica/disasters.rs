@@ -33,7 +33,7 @@ async fn a_backup_starts_one_new_cluster() {
     for replica in replicas {
         replica.stop().await.unwrap();
     }
-    assert!(restore(0, "").await.unwrap_err().contains("has data"));
+    assert!(restore(0, "").await.unwrap_err().contains("already contains data"));
     assert!(restore(1, "new").await.unwrap_err().contains("only the first"));
     assert_eq!(restore(0, "new").await, Ok(saved));
 
@@ -168,7 +168,7 @@ async fn a_hanging_node_is_a_problem_and_still_has_metrics() {
     // The other tasks of the blocked thread move to another one.
     let hang = move |_: &_| _ = tokio::task::block_in_place(|| released.recv());
     let report = async {
-        eventually("a report", async || replica.problem().filter(|text| text.contains("hangs"))).await;
+        eventually("a report", async || replica.problem().filter(|text| text.contains("hung"))).await;
         assert!(replica.prometheus_text().await.contains("\nkv_replica_has_problem 1\n"));
         drop(release);
     };

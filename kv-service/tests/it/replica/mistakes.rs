@@ -69,7 +69,7 @@ async fn a_program_that_would_misread_the_data_neither_starts_nor_joins_nor_writ
     let wrong = start::<List<i64>>(&site, 2, None).await.unwrap();
     assert_eq!(wrong.execute(&1).await, Err(ProposeError::Misread));
     assert!(matches!(wrong.compared().await, Err(CompareError::Different(_))));
-    assert!(problem(&old[0], "other types").await.contains(&site.addresses[2]));
+    assert!(problem(&old[0], "different types").await.contains(&site.addresses[2]));
     assert_eq!(old[0].execute(&1).await, Ok(()), "the majority keeps working");
 
     wrong.stop().await.unwrap();

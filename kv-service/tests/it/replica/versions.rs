@@ -150,11 +150,11 @@ async fn a_rolling_upgrade_can_return_until_the_version_rises() {
     // The old program neither starts nor joins.
     new.pop().unwrap().stop().await.unwrap();
     let refusal = start::<Old>(&site, 2, None).await.err().unwrap().to_string();
-    assert!(refusal.contains("has version 2 of the application, but the program has version 1"), "{refusal}");
+    assert!(refusal.contains("uses application version 2, but this binary is at version 1"), "{refusal}");
     let _outdated = start::<Old>(&site, 3, None).await.unwrap();
     let refusal = new[0].add_member(&site.addresses[3]).await;
     assert!(
-        matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("has version 1")),
+        matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("is at version 1")),
         "{refusal:?}"
     );
     let joined = start::<New>(&site, 4, None).await.unwrap();

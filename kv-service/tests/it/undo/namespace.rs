@@ -84,7 +84,7 @@ async fn owners_return_before_their_dependents_and_the_namespace_returns_last() 
     apply(&cluster, &planned).await;
     client.delete(secret).await.unwrap();
     put(&client, secret, "k8s:enc:replaced", 0).await;
-    follow(&cluster, &planned, "to apply this plan").await.fails(4, &["lacks 1 objects"]);
+    follow(&cluster, &planned, "to apply this plan").await.fails(4, &["is missing 1 objects"]);
 }
 
 #[tokio::test]

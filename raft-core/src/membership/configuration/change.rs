@@ -46,7 +46,7 @@ pub struct ExtraChange {
 #[non_exhaustive]
 pub enum ChangeError {
     /// The change would have no effect on the configuration.
-    #[error("the members already are as requested")]
+    #[error("the members already match the request")]
     Unchanged,
     /// No member has this id.
     #[error("node {id} is not a member")]

@@ -56,11 +56,11 @@ impl fmt::Display for TransferCause {
         match self {
             Self::Removed => f.write_str("this node is no longer a voter"),
             Self::LogIsDamaged => f.write_str("this node's log is corrupt"),
-            Self::DiskHangs => f.write_str("the disk of this node hangs"),
-            Self::DiskIsFull => f.write_str("the disk of this node is full or nearly full"),
+            Self::DiskHangs => f.write_str("this node's disk is hung"),
+            Self::DiskIsFull => f.write_str("this node's disk is full or nearly full"),
             Self::DiskIsSlow { own, peers } => write!(
                 f,
-                "the disk of this node is slow: a write takes {own:.0?} here, and {peers:.0?} on a majority"
+                "this node's disk is slow: a write takes {own:.0?} here, and {peers:.0?} on a majority"
             ),
         }
     }

@@ -87,12 +87,12 @@ pub enum Refusal {
         holder: Option<NodeId>,
     },
     /// Neither node belongs to a cluster, so they can only exchange identities with [`greet`](crate::greet).
-    #[error("neither node belongs to a cluster yet: only greetings are accepted")]
+    #[error("neither node belongs to a cluster yet: only discovery handshakes are accepted")]
     NoCluster,
     /// The node at `address` is a clone: another process was already using its node id. Never sent to older releases,
     /// whose hello has no process identity.
     #[error(
-        "the node at {address} runs with a copy of the data directory of the member at {original}: stop the copy. If the \
+        "the node at {address} is running with a copy of the data directory of the member at {original}: stop the copy. If the \
          member has moved, stop its old process, and record the new address in the configuration"
     )]
     #[non_exhaustive]

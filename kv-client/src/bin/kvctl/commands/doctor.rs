@@ -239,7 +239,7 @@ fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Opti
     (is_known && before.match_index == Some(has) && has < commit_index.min(leader.before.log.commit_index + 1)).then(|| Finding {
         node: Some(member.name.clone()),
         problem: format!(
-            "makes no progress: it is stuck at entry {has}, while the leader {} has committed entry {commit_index}",
+            "is not making progress: it is stuck at entry {has}, while the leader {} has committed entry {commit_index}",
             leader.after.name
         ),
         remedy: "Check that the node is running, that its disk works, and that it and the leader can reach each \
@@ -260,7 +260,7 @@ fn slow_stage(leader: &Measured) -> Option<Finding> {
     let distance = 2 * quorum_round_trip(&leader.after).min(allowed_round_trip(&leader.after));
     let limit = |stage: &str| if stage == times::QUORUM { SLOW_STAGE + distance } else { SLOW_STAGE };
     let (time, stage, remedy) = measured.into_iter().filter(|(time, stage, _)| *time > limit(stage)).max()?;
-    let problem = format!("writes are slow: half of them spend {time:.0?} or more in the stage {stage:?}");
+    let problem = format!("writes are slow: half of them spend {time:.0?} or more in the {stage:?} stage");
     Some(Finding::new(None, problem, remedy))
 }
 
@@ -290,7 +290,7 @@ fn node_findings(node: &Measured) -> Vec<Finding> {
         }
     };
     let sync = node.quantile(times::SYNC, 0.5);
-    let problem = format!("the disk is slow: half of the syncs take {sync:.0?} or more");
+    let problem = format!("the disk is slow: half of the fsyncs take {sync:.0?} or more");
     find(
         sync > SLOW_SYNC && !node.is_starved(),
         problem,
@@ -303,7 +303,7 @@ fn node_findings(node: &Measured) -> Vec<Finding> {
     let problem = format!("the disk has only {} MB free", disk.free_bytes >> 20);
     find(disk.size_bytes > 0 && disk.free_bytes < needed, problem, "Add disk space, or delete keys.");
     let problem =
-        "the cluster refuses writes: the disks or the memory are full, or the store has reached its quota"
+        "the cluster refuses writes: disk space or memory has run out, or the store has reached its quota"
             .to_owned();
     find(
         store.lacks_room,
@@ -373,7 +373,7 @@ fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) 
 fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
     if member.lost_acknowledged {
         let problem =
-            "the node lacks acknowledged entries: its disk lost data, or its directory is an old copy";
+            "the node is missing acknowledged entries: its disk lost data, or its directory is an old copy";
         let remedy = "The leader will resend the entries. Check the disk, and replace it if this recurs.";
         return Some(Finding::new(Some(&member.name), problem.to_owned(), remedy));
     }
@@ -459,7 +459,7 @@ mod tests {
         assert!(found.len() == 1 && found[0].contains("the network between n1 and n3 is slow"), "{found:?}");
 
         slow(&mut network[0], times::QUORUM);
-        assert!(problems(&network)[1].contains("in the stage \"quorum\""));
+        assert!(problems(&network)[1].contains("in the \"quorum\" stage"));
 
         // A node with too little CPU time also syncs and answers slowly. `doctor` must report only the lack
         // of CPU time, which causes the other symptoms.
@@ -499,7 +499,7 @@ mod tests {
         assert_eq!(problems(&nodes), Vec::<String>::new(), "an idle cluster needs no progress");
         (nodes[0].after.log.commit_index, nodes[0].after.members[0].match_index) = (60, Some(59));
         let found = problems(&nodes);
-        assert!(found.len() == 1 && found[0].starts_with("n3: makes no progress"), "{found:?}");
+        assert!(found.len() == 1 && found[0].starts_with("n3: is not making progress"), "{found:?}");
 
         (nodes[0].after.cluster_id, nodes[1].after.cluster_id) = (Some("a".into()), Some("b".into()));
         assert!(problems(&nodes)[0].contains("different clusters: a on n1, b on n2"));

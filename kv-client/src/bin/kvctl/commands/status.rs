@@ -90,7 +90,7 @@ fn of_one_cluster<'a>(rows: impl Iterator<Item = &'a Row>) -> u8 {
     if strays.is_empty() {
         return 0;
     }
-    eprintln!("error: nodes of another cluster: {}", printable(&strays.join(", ")));
+    eprintln!("error: these nodes belong to another cluster: {}", printable(&strays.join(", ")));
     Kind::Other.into()
 }
 

@@ -96,7 +96,7 @@ pub(crate) fn notice<'a>(
         return None;
     }
     Some(format!(
-        "The upgrade becomes final with the new kvd on {}, and the old kvd then refuses to start. To be able to \
+        "The upgrade becomes final once the new kvd runs on {}, and the old kvd then refuses to start. To be able to \
          roll back, first restart each upgraded node with KV_UPGRADE_TRIAL=true, and set that variable on the other \
          nodes too.",
         old.join(", ")
@@ -130,7 +130,9 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
             &json!({ "cluster_version": version, "previous_cluster_version": before }),
         )?,
         _ if version > before => println!("the upgrade is final: the cluster version is {version}"),
-        _ => println!("no upgrade is on trial: the cluster version is {version}, the newest of its members"),
+        _ => println!(
+            "no upgrade is on trial: the cluster version is {version}, the newest that its members support"
+        ),
     }
     Ok(())
 }
@@ -147,7 +149,7 @@ fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, Tria
             TrialContinues(match client_address.as_str() {
                 "" => format!("{name} has not started, so its kvd version is unknown: start or remove that member"),
                 address => format!(
-                    "{name} does not answer at {address}, so its kvd version is unknown: start that member, or run \
+                    "{name} is not responding at {address}, so its kvd version is unknown: start that member, or run \
                      the command from a machine that can reach it"
                 ),
             })
@@ -201,7 +203,7 @@ mod tests {
     #[test]
     fn an_upgrade_without_a_trial_names_the_nodes_that_make_it_final() {
         let told = |nodes: [_; 2]| notice(cluster(nodes).iter(), "finish");
-        assert!(told([(4, false), (3, false)]).unwrap().contains("final with the new kvd on n2,"));
+        assert!(told([(4, false), (3, false)]).unwrap().contains("final once the new kvd runs on n2,"));
         assert!(told([(4, true), (3, false)]).unwrap().contains("on trial"));
         assert_eq!(told([(4, false), (3, true)]), None, "n2 starts a trial with its new program");
         assert_eq!(told([(3, false), (3, false)]), None);

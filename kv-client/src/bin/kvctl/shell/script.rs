@@ -47,7 +47,7 @@ impl Shell {
             }
         }
         if commands.splitter.is_in_command() {
-            return Err(Usage("the last command is not complete: close its quotes").into());
+            return Err(Usage("the last command is incomplete: close its quotes").into());
         }
         Ok(last_failure)
     }

@@ -166,7 +166,7 @@ async fn finish(mirror: &mut Mirror<'_>, copied: i64) -> Result<u8> {
          etcdctl watch --prefix '' --rev {}",
         copied + 1
     );
-    println!("both clusters have the same {keys} keys; start the clients with the addresses of the new one");
+    println!("both clusters have the same {keys} keys; point the clients at the new cluster and start them");
     Ok(0)
 }
 

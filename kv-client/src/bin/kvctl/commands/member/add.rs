@@ -81,7 +81,7 @@ pub(crate) enum AddError {
     #[error("cannot get the ID of the node at {client} ({problem}): start the node, or add --id")]
     Silent { client: String, problem: Problem },
     #[error(
-        "node {id} does not answer at {client} ({problem}), and an unreachable voter can cost the cluster its quorum: \
+        "node {id} is not responding at {client} ({problem}), and an unreachable voter can cost the cluster its quorum: \
          leave out --voter to promote the node once it catches up, or use --force to add it anyway"
     )]
     Unconfirmed { client: String, id: String, problem: Problem },

@@ -16,7 +16,7 @@ pub(super) fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
             (word.as_bytes().to_vec(), after)
         };
         if !after.is_empty() && !after.starts_with(is_space) {
-            return Err(format!("{after:?} follows a quote (expected a space)"));
+            return Err(format!("{after:?} follows a closing quote without a space"));
         }
         words.push(word);
         rest = after.trim_ascii_start();

@@ -248,7 +248,7 @@ fn put(arguments: &Arguments) -> Result<Step, String> {
         (None, false) => Some(0),
         (None, true) => None,
         (Some(id), false) => Some(lease::id(&String::from_utf8_lossy(id))?),
-        (Some(_), true) => return Err("--lease and --ignore-lease contradict each other".into()),
+        (Some(_), true) => return Err("--lease and --ignore-lease cannot be used together".into()),
     };
     Ok(Step::Put { key: arguments.key()?, value, lease })
 }

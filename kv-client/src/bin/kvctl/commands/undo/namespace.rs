@@ -93,7 +93,7 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
         return Err(advice.vanished(&vanished));
     }
     PlanFile::remove_finished(undo, &plan);
-    say!("namespace {} is back: start the controllers that you stopped", namespace.name);
+    say!("namespace {} was restored: start the controllers that you stopped", namespace.name);
     Ok(run.report.finish()?)
 }
 

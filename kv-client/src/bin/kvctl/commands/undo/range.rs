@@ -173,7 +173,7 @@ impl Run<'_> {
         }
         if !self.undo.request.reverts_puts() && self.report.count(|action| action == Action::Changed) > 0 {
             say!(
-                "only deleted keys come back: to undo writes too, set --as-of to when the unwanted changes ended"
+                "only deleted keys are restored: to undo writes too, set --as-of to when the unwanted changes ended"
             );
         }
         suggest_later_revision(self.undo, plan);

@@ -55,7 +55,7 @@ impl Source {
         let plan = &source.plan;
         if plan.checked_through > newest_revision(undo.client, &request.selection.range()).await? {
             return Err(Kind::Other.error(format!(
-                "the plan has revision {}, which this cluster has not reached, so the plan was made for a different \
+                "the plan refers to revision {}, which this cluster has not reached, so the plan was made for a different \
                  copy of the data; nothing was changed",
                 plan.checked_through
             )));

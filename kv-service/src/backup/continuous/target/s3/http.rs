@@ -62,7 +62,7 @@ impl Http {
             options.authority = authority;
             match Tls::load_with(options.clone()) {
                 Err(error) if options.authority.is_some() => {
-                    tracing::warn!("the backup ignores the variable AWS_CA_BUNDLE: {error}");
+                    tracing::warn!("the backup ignores the environment variable AWS_CA_BUNDLE: {error}");
                 }
                 loaded => authorities.push(Arc::new(loaded.map_err(io::Error::other)?)),
             }

@@ -138,7 +138,7 @@ impl Variables {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         let mut ignore = |name: &str, reason: &str| {
-            warnings.push(format!("the backup ignores the variable {name}: {reason}"))
+            warnings.push(format!("the backup ignores the environment variable {name}: {reason}"))
         };
         for name in
             self.0.keys().filter(|name| name.starts_with("AWS_") && !HARMLESS.contains(&name.as_str()))

@@ -209,7 +209,7 @@ impl<'a> Follower<'a> {
         check_revision(ours.revision, revision)?;
         ensure!(
             newest == revision,
-            "the new cluster has revision {revision}, but etcd has reached revision {newest} since then: either a \
+            "the new cluster is at revision {revision}, but etcd has reached revision {newest} since then: either a \
              client is still writing to etcd, or leases have expired; {CONTINUE}"
         );
         ensure!(
@@ -218,8 +218,8 @@ impl<'a> Follower<'a> {
             ours.value
         );
         println!(
-            "both clusters have the same {keys} keys at revision {revision}; start the clients with the addresses \
-             of the new one"
+            "both clusters have the same {keys} keys at revision {revision}; point the clients at the new cluster and \
+             start them"
         );
         Ok(())
     }

@@ -130,7 +130,7 @@ impl Advice<'_> {
     /// The error for an active namespace with missing objects, which may have been deleted on purpose.
     pub(super) fn exists_without(&self, missing: &BTreeSet<&[u8]>) -> Error {
         Kind::ConditionFailed.error(format!(
-            "namespace {} exists, so nothing was changed. It lacks {} objects of revision {}; to restore them: {}",
+            "namespace {} exists, so nothing was changed. It is missing {} objects from revision {}; to restore them: {}",
             self.namespace.name,
             missing.len(),
             self.plan.revision,
