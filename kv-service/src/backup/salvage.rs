@@ -294,7 +294,7 @@ impl fmt::Display for Report {
         if self.had_other_members {
             writeln!(
                 f,
-                "warning: the cluster had other members, which may have the lost writes and later ones. All kept entries \
+                "warning: the cluster had other members, which may still hold the lost writes, and newer writes too. All kept entries \
                  are treated as committed"
             )?;
         }

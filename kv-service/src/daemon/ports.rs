@@ -134,7 +134,7 @@ fn warn_of_open_peer_port(peer: &Port, trusts_clients: bool) {
         if peer.has_own_urls && peer.tls.dial_identity.is_none() {
             // This is how kubeadm sets up etcd. Its clients have client-only certificates, which the peer port rejects.
             tracing::info!(
-                "clients and members share a CA, so the peer port accepts its server certificates and rejects \
+                "clients and members share a CA, so the peer port accepts any server certificate from that CA and rejects \
                  client-only ones; --peer-allowed-cn (etcd's --peer-cert-allowed-cn) restricts the port further"
             );
             return;

@@ -119,7 +119,10 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         for (after, through) in [(0, EARLY), (EARLY - 1, LATE), (EARLY + 1, LATE)] {
             let dir = self.new_dir()?;
             let mut application = self.create_at(&dir, EARLY)?;
-            let situation = format!("after entries {} to {through} were applied at entry {EARLY}", after + 1);
+            let situation = format!(
+                "after applying entries {} to {through} to a database with applied index {EARLY}",
+                after + 1
+            );
             _ = catch_unwind(AssertUnwindSafe(|| self.log.apply(&mut application, after, through)));
             // An error or panic would stop a real replica, so reopen the database before checking it.
             drop(application);
@@ -135,7 +138,7 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
         for before in [0, EARLY, ENTRIES] {
             let dir = self.new_dir()?;
             let mut application = self.create_at(&dir, before)?;
-            let situation = format!("after a restore over entry {before}");
+            let situation = format!("after a restore into a database with applied index {before}");
             Rule::Restore.requires("`restore`", restore(&mut application, late))?;
             self.verify(Rule::Restore, &situation, &application)?;
             self.advance(Rule::Restore, &situation, &mut application, ENTRIES)?;
