@@ -47,7 +47,7 @@ impl Service {
             && self.unreported.exists.load(Relaxed)
             && !has_no_space(&alarms)
         {
-            alarms.push(self.own_alarm());
+            alarms.push(self.no_space_alarm());
         }
         for found in self.divergence_alarms() {
             if !alarms.iter().any(|alarm| (alarm.kind, alarm.member) == (found.kind, found.member)) {
@@ -58,7 +58,7 @@ impl Service {
     }
 
     /// The alarms that affect this node. An automatic `CORRUPT` alarm affects only the diverged member.
-    pub(crate) fn own_alarms(&self) -> Vec<Alarm> {
+    pub(crate) fn local_alarms(&self) -> Vec<Alarm> {
         let mut alarms = self.alarms();
         alarms.retain(|alarm| !alarm.is_divergence() || alarm.member == self.parts.local.node_id.get());
         alarms
@@ -108,7 +108,7 @@ impl Service {
         }
     }
 
-    fn own_alarm(&self) -> Alarm {
+    fn no_space_alarm(&self) -> Alarm {
         Alarm { kind: AlarmKind::NoSpace, member: self.parts.local.node_id.get(), is_automatic: true }
     }
 
@@ -134,7 +134,7 @@ impl Service {
                 }
                 // Wait for the measurement, because the local store can be temporarily oversized during log replay.
                 None if is_measured && self.unreported.exists.load(Relaxed) => {
-                    ExtraCommand::RaiseAlarm(self.own_alarm())
+                    ExtraCommand::RaiseAlarm(self.no_space_alarm())
                 }
                 _ => continue,
             };

@@ -79,7 +79,7 @@ pub(super) fn header(numbers: [u64; 4]) -> SmallRecord {
 }
 
 /// Creates a header of version 2 or 3. Version 2 has no alarms.
-pub(super) fn later_header(version: u8, numbers: [u64; 7], alarms: &[u8]) -> SmallRecord {
+pub(super) fn header_v2_or_v3(version: u8, numbers: [u64; 7], alarms: &[u8]) -> SmallRecord {
     let mut record = small(HEADER, [numbers.map(u64::to_le_bytes).as_flattened(), alarms]);
     record[1] = version;
     record

@@ -282,7 +282,7 @@ impl State {
             return record::header([applied, revision, oldest, time]);
         }
         let numbers = [applied, revision, oldest, time, start, forgotten, version.into()];
-        record::later_header(version.min(VERSION_3) as u8, numbers, &self.alarms.encode())
+        record::header_v2_or_v3(version.min(VERSION_3) as u8, numbers, &self.alarms.encode())
     }
 
     pub(super) fn stats(&self) -> Stats {

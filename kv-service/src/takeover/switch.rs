@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn so_it_does_after_two_renames_as_in_release_0_1_4() {
+    fn startup_completes_a_two_rename_takeover_from_0_1_4() {
         for (nests, moved) in [(true, &[][..]), (false, &[]), (false, &[MEMBER]), (false, &[MEMBER, "log"])] {
             let directory = prepared(nests);
             let dir = directory.path();

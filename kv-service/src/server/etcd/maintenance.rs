@@ -35,7 +35,7 @@ pub(crate) async fn status(mut call: Call, _: StatusRequest) -> Result<StatusRes
         (0, kind) => format!("alarm:{kind} "),
         (member, kind) => format!("memberID:{member} alarm:{kind} "),
     };
-    let alarms = call.api.service.own_alarms().into_iter().map(describe);
+    let alarms = call.api.service.local_alarms().into_iter().map(describe);
     let problems =
         call.api.service.status_message().await.into_iter().flat_map(|message| message.report.problems);
     let notes = problems.filter(|problem| problem.severity == Severity::Error).map(|problem| problem.message);
@@ -99,7 +99,7 @@ pub(crate) async fn alarm(mut call: Call, request: AlarmRequest) -> Result<Alarm
 /// log.
 async fn list_alarms(call: &Call) -> Result<Vec<Alarm>, Status> {
     let service = &call.api.service;
-    let alarms = if call.api.take_health_check() { service.own_alarms() } else { service.alarms() };
+    let alarms = if call.api.take_health_check() { service.local_alarms() } else { service.alarms() };
     // Skip the write check if there are alarms: they may explain the stall, so the operator must see them.
     if alarms.is_empty()
         && service.has_leader()

@@ -48,7 +48,7 @@ impl Check {
                 require(matches!(status, Ok(Some(_))), "the consensus thread is not responding")
             }
             Self::NoCorruption => {
-                let is_sound = service.own_alarms().iter().all(|alarm| alarm.kind != AlarmKind::Corrupt);
+                let is_sound = service.local_alarms().iter().all(|alarm| alarm.kind != AlarmKind::Corrupt);
                 require(is_sound, "alarm activated: CORRUPT")
             }
             Self::SerializableRead => call.header().await.map(drop).map_err(|status| status.text.into()),
@@ -108,7 +108,7 @@ pub(super) async fn answer(api: Arc<Api>, request: Request<Incoming>) -> Respons
 
 async fn health(call: &mut Call, query: &str) -> Result<(), String> {
     let service = &call.api.service;
-    let mut alarms = service.own_alarms().into_iter().map(|alarm| alarm_type(alarm.kind).as_str_name());
+    let mut alarms = service.local_alarms().into_iter().map(|alarm| alarm_type(alarm.kind).as_str_name());
     if let Some(name) = alarms.find(|name| !is_excluded(query, name)) {
         return Err(format!("ALARM {name}"));
     }

@@ -45,12 +45,12 @@ type Done<T = ()> = Result<T, Violation>;
 pub(super) struct Site {
     pub(super) like_etcd: bool,
     /// Whether members know each other by host names, instead of IP addresses.
-    pub(super) has_names: bool,
-    pub(super) conduct: Conduct,
+    pub(super) uses_hostnames: bool,
+    pub(super) conduct: OperatorBehaviour,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Conduct {
+pub(super) enum OperatorBehaviour {
     /// The operator makes mistakes, and works during faults.
     Careless,
     /// The operator follows the manual, and nothing fails.
@@ -86,7 +86,7 @@ pub(super) fn run(world: &mut World, site: Site) -> Done {
         operator.place(machine, place);
     }
     operator.publish_names();
-    if site.conduct != Conduct::Careless {
+    if site.conduct != OperatorBehaviour::Careless {
         return routine::run(operator);
     }
     operator.members = (0..3).collect();
@@ -148,7 +148,7 @@ impl Operator<'_> {
     }
 
     fn begin_faults(&mut self) {
-        if self.site.conduct == Conduct::Careless && self.world.dice.chance(700) {
+        if self.site.conduct == OperatorBehaviour::Careless && self.world.dice.chance(700) {
             (self.fault_at, self.calm_at) = (self.world.now, self.world.now + FAULTS_FOR);
         }
     }
@@ -206,7 +206,7 @@ impl Operator<'_> {
     fn place(&mut self, machine: usize, place: String) {
         let config = &mut self.world.nodes[machine].config;
         config.peer_listen = place.parse().unwrap();
-        config.peer_address = if self.site.has_names { name(machine) } else { place }.parse().unwrap();
+        config.peer_address = if self.site.uses_hostnames { name(machine) } else { place }.parse().unwrap();
     }
 
     fn publish_names(&mut self) {

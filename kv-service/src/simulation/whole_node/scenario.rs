@@ -8,7 +8,7 @@ use super::backup::Environment;
 use super::clients::Role::{self, *};
 use super::faults::Fault::{self, *};
 use super::network::NODES;
-use super::operator::{Conduct, Site};
+use super::operator::{OperatorBehaviour, Site};
 use super::slow_links::Load;
 
 pub(super) struct Scenario {
@@ -41,18 +41,18 @@ const ALL_FAULTS: &[Fault] = &[
     Snapshot,
 ];
 
-const fn of_three(name: &'static str, faults: &'static [Fault], clients: &'static [Role]) -> Scenario {
+const fn three_node(name: &'static str, faults: &'static [Fault], clients: &'static [Role]) -> Scenario {
     Scenario { name, nodes: &[3], faults, clients, site: None, backup: None, slow_links: None }
 }
 
-const fn operated(name: &'static str, like_etcd: bool, has_names: bool) -> Scenario {
+const fn operated(name: &'static str, like_etcd: bool, uses_hostnames: bool) -> Scenario {
     let faults = &[Kill, LosePower, Restart, Pause, Isolate, CutOneWay, Reset, HangDisk, Transfer, Snapshot];
     Scenario {
         name,
         nodes: &[NODES],
         faults,
         clients: &[],
-        site: Some(Site { like_etcd, has_names, conduct: Conduct::Careless }),
+        site: Some(Site { like_etcd, uses_hostnames, conduct: OperatorBehaviour::Careless }),
         backup: None,
         slow_links: None,
     }
@@ -85,13 +85,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         backup: None,
         slow_links: None,
     },
-    of_three("leases under all faults", ALL_FAULTS, &[Renew, Renew, Abandon]),
-    of_three("leases under changing leaders", &[Transfer], &[Renew, Abandon]),
-    of_three("leases on isolated leaders", &[Isolate, Pause, Reset], &[Renew, Renew]),
-    of_three("locks under all faults", ALL_FAULTS, &[Lock, Lock, Lock, Compact]),
-    of_three("locks on paused nodes", &[Pause, SlowClient, Transfer], &[Lock, Lock, Lock]),
-    of_three("native clients", ALL_FAULTS, &[Native, Native, Compact]),
-    of_three("long revisions and slow clients", &[SlowClient, Reset, Transfer], &[Bulk, Watch, Compact]),
+    three_node("leases under all faults", ALL_FAULTS, &[Renew, Renew, Abandon]),
+    three_node("leases under changing leaders", &[Transfer], &[Renew, Abandon]),
+    three_node("leases on isolated leaders", &[Isolate, Pause, Reset], &[Renew, Renew]),
+    three_node("locks under all faults", ALL_FAULTS, &[Lock, Lock, Lock, Compact]),
+    three_node("locks on paused nodes", &[Pause, SlowClient, Transfer], &[Lock, Lock, Lock]),
+    three_node("native clients", ALL_FAULTS, &[Native, Native, Compact]),
+    three_node("long revisions and slow clients", &[SlowClient, Reset, Transfer], &[Bulk, Watch, Compact]),
     Scenario {
         name: "a removed member",
         nodes: &[3, 4],
@@ -101,7 +101,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         backup: None,
         slow_links: None,
     },
-    of_three("#13766 crashes under load", &[Kill, LosePower, LoseAllPower], &[Keys, Keys, Keys, Watch]),
+    three_node("#13766 crashes under load", &[Kill, LosePower, LoseAllPower], &[Keys, Keys, Keys, Watch]),
     Scenario {
         name: "#14370 crashes of a single node",
         nodes: &[1],
@@ -111,41 +111,41 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         backup: None,
         slow_links: None,
     },
-    of_three(
+    three_node(
         "#14571 a member learns of authentication from a snapshot",
         &[Isolate, Snapshot, Kill],
         &[Protect],
     ),
-    of_three("#14685 crashes during defragmentation", &[LosePower, Snapshot], &[Keys, Compact, Watch]),
-    of_three(
+    three_node("#14685 crashes during defragmentation", &[LosePower, Snapshot], &[Keys, Compact, Watch]),
+    three_node(
         "#15220 progress reports, #20221 watches of future revisions",
         &[HangDisk, Isolate, Reset],
         &[Keys, Watch, Watch],
     ),
-    of_three(
+    three_node(
         "#15271 watches after a partition",
         &[Isolate, CutOneWay, Snapshot],
         &[Keys, Keys, Watch, Watch],
     ),
-    of_three("#17247 repeated events, #17529 starved streams", &[SlowClient, Reset], &[Keys, Bulk, Watch]),
-    of_three("#17780 crashes during compaction", &[LosePower, LoseAllPower, Kill], &[Keys, Compact, Watch]),
-    of_three(
+    three_node("#17247 repeated events, #17529 starved streams", &[SlowClient, Reset], &[Keys, Bulk, Watch]),
+    three_node("#17780 crashes during compaction", &[LosePower, LoseAllPower, Kill], &[Keys, Compact, Watch]),
+    three_node(
         "#18089 #19179 compaction at a deletion, #18667 compacted reads in writes",
         &[Reset, Transfer],
         &[Keys, Compact, Watch, Watch],
     ),
-    of_three(
+    three_node(
         "#18055 two snapshots in a row, #20271 crashes during their installation",
         &[Isolate, Pause, Snapshot, HangDisk, LosePower],
         &[Keys, Keys, Watch],
     ),
-    of_three("#20418 reads on paused nodes", &[Pause, HangDisk, Isolate, Reset], &[Keys, Keys, Keys]),
-    of_three(
+    three_node("#20418 reads on paused nodes", &[Pause, HangDisk, Isolate, Reset], &[Keys, Keys, Keys]),
+    three_node(
         "reads and renewals beside long commands",
         &[SlowJobs, SlowJobs, SlowJobs, Transfer],
         &[Long, Long, Keys, Renew, Watch],
     ),
-    of_three(
+    three_node(
         "a wiped member is added again in etcd's order",
         &[Kill, LosePower, Isolate, Reset, Transfer, Snapshot],
         &[Keys, Replace],
@@ -160,7 +160,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const fn on_slow_links(name: &'static str, load: Load) -> Scenario {
-    Scenario { slow_links: Some(load), ..of_three(name, &[], &[]) }
+    Scenario { slow_links: Some(load), ..three_node(name, &[], &[]) }
 }
 
 /// These scenarios transfer megabytes of data, so they run separately with fewer seeds.
@@ -172,25 +172,31 @@ pub(super) const SLOW_LINK_SCENARIOS: &[Scenario] = &[
     on_slow_links("slow links: a distant client", Load::DistantClient),
 ];
 
-const fn silent(name: &'static str, like_etcd: bool, has_names: bool, conduct: Conduct) -> Scenario {
+const fn silent(
+    name: &'static str,
+    like_etcd: bool,
+    uses_hostnames: bool,
+    conduct: OperatorBehaviour,
+) -> Scenario {
     Scenario {
         nodes: &[NODES],
-        site: Some(Site { like_etcd, has_names, conduct }),
+        site: Some(Site { like_etcd, uses_hostnames, conduct }),
         backup: Some(Environment::CorrectClocks),
-        ..of_three(name, &[], &[])
+        ..three_node(name, &[], &[])
     }
 }
 
 /// Scenarios without faults or operator mistakes, in which any alarm is a false alarm.
 pub(super) const SILENT_SCENARIOS: &[Scenario] = &[
-    silent("silence: kvd run, with IP addresses", false, false, Conduct::Correct),
-    silent("silence: kvd run, with host names", false, true, Conduct::Correct),
-    silent("silence: kvd etcd, with IP addresses", true, false, Conduct::Correct),
-    silent("silence: kvd etcd, with host names", true, true, Conduct::Correct),
+    silent("silence: kvd run, with IP addresses", false, false, OperatorBehaviour::Correct),
+    silent("silence: kvd run, with host names", false, true, OperatorBehaviour::Correct),
+    silent("silence: kvd etcd, with IP addresses", true, false, OperatorBehaviour::Correct),
+    silent("silence: kvd etcd, with host names", true, true, OperatorBehaviour::Correct),
 ];
 
 /// Run separately, because one seed takes as long as dozens of seeds of the other scenarios.
-pub(super) const IDLE_SCENARIOS: &[Scenario] = &[silent("silence: idle days", false, false, Conduct::Absent)];
+pub(super) const IDLE_SCENARIOS: &[Scenario] =
+    &[silent("silence: idle days", false, false, OperatorBehaviour::Absent)];
 
 impl Scenario {
     pub(super) const fn of(seed: u64, scenarios: &'static [Self]) -> &'static Self {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_core::RoleName;
 
 use super::silence::Expected;
-use super::{Conduct, Done, Operator};
+use super::{Done, Operator, OperatorBehaviour};
 use crate::CLUSTER_VERSION;
 use crate::backup::{RestoreOptions, restored_state};
 use crate::simulation::whole_node::backup::RETENTION;
@@ -36,7 +36,7 @@ pub(super) fn run(operator: Operator<'_>) -> Done {
         has_restored: false,
     };
     routine.install()?;
-    if routine.operator.site.conduct == Conduct::Absent {
+    if routine.operator.site.conduct == OperatorBehaviour::Absent {
         return routine.idle_for_days();
     }
     for _ in 0..STEPS {
@@ -49,7 +49,7 @@ impl Routine<'_> {
     fn install(&mut self) -> Done {
         let operator = &mut self.operator;
         let count = match operator.site.conduct {
-            Conduct::Absent => 1,
+            OperatorBehaviour::Absent => 1,
             _ => operator.world.dice.pick(&[1, 3, 3, 3]),
         };
         operator.members = (0..count).collect();

@@ -159,7 +159,7 @@ impl Operator<'_> {
         let new: Vec<_> = (0..movers.len())
             .map(|at| if swaps { old[(at + 1) % old.len()].clone() } else { self.new_place() })
             .collect();
-        let updates_first = !self.site.has_names && self.world.dice.chance(300);
+        let updates_first = !self.site.uses_hostnames && self.world.dice.chance(300);
         for (&machine, place) in movers.iter().zip(&new).filter(|_| updates_first) {
             self.update(machine, vec![format!("http://{place}")])?;
         }
@@ -179,7 +179,7 @@ impl Operator<'_> {
             self.start_listing(machine, &self.members.clone());
             self.pause(500)?;
         }
-        let updates_later = !self.site.has_names && self.world.dice.chance(300);
+        let updates_later = !self.site.uses_hostnames && self.world.dice.chance(300);
         movers
             .iter()
             .filter(|_| updates_later)
