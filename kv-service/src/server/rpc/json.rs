@@ -145,7 +145,7 @@ mod tests {
         let quoted = read::<PutRequest>(format!("{:?}", "é".repeat(100_000)).as_bytes()).unwrap_err();
         assert!(error(&quoted).len() < 2000);
         let parts = format!(r#"{{"x": [{} null]}}"#, r#"{"": 0},"#.repeat(MAX_JSON_PARTS));
-        assert!(read::<PutRequest>(parts.as_bytes()).unwrap_err().text.contains("parts"));
+        assert!(read::<PutRequest>(parts.as_bytes()).unwrap_err().text.contains("too many JSON elements"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use super::{NodeLabel, ProtocolRange};
 
 /// Advice to the operator about a lost data directory. An older copy of the directory is unsafe: it may lack the
 /// node's newest vote, so the node could vote twice in one term.
-const LOST_DIRECTORY: &str = "restore the directory in its latest state, never an older copy, which would be missing \
+const LOST_DIRECTORY: &str = "put the directory back in its latest state, never an older copy, which would be missing \
     votes and acknowledged entries. If that is impossible, the cluster continues without the node while a majority is up";
 
 /// Advice to the operator about a node that is not a member.

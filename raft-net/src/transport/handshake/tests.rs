@@ -122,9 +122,9 @@ fn an_unlisted_node_without_a_cluster_is_refused_with_the_id_of_the_member_that_
     let hello = fresh.hello(Lane::Control, Some(id(HERE)));
     let refusal = Refusal::UnknownSender { cluster_id: CLUSTER, holder: None };
     assert!(
-        refusal
-            .to_string()
-            .contains("correct its list of peers to join. To admit the node, change the members"),
+        refusal.to_string().contains(
+            "correct its list of peers to join. To admit the node, make a single membership change"
+        ),
         "{refusal}"
     );
     assert_eq!(judge(Some(CLUSTER), 0xdead, &hello), Err(refusal));
