@@ -39,6 +39,7 @@ const MANUAL: &[(&str, &str)] = &[
 
 /// Phrases that deployment and regression scripts match. Some are format strings: `correct {}` prints `correct --join`.
 const SCRIPTS: &[(&str, &str)] = &[
+    ("kv-service/src/backup/continuous/health.rs", "the backup to {target} fails"),
     ("kv-client/src/bin/kvctl/commands/doctor.rs", "reached its quota"),
     ("kv-client/src/bin/kvctl/commands/doctor.rs", "upgrade finish"),
     ("kv-client/src/bin/kvctl/commands/history.rs", "to undo revision {}: "),

@@ -153,7 +153,7 @@ impl Health {
         drop(state);
         match (had_error, error) {
             (false, Some(error)) => {
-                tracing::warn!("the backup to {target} failed and will be retried: {error}")
+                tracing::warn!("the backup to {target} fails, and the node keeps retrying: {error}")
             }
             (true, None) => tracing::info!("the backup to {target} is working again"),
             _ => {}
