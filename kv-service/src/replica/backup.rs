@@ -11,10 +11,9 @@ use raft_core::error::ReadError;
 use raft_core::node::Consistency;
 use raft_core::state_machine::StateMachine;
 use raft_core::types::{EntryId, Term};
-use tokio::task::spawn_blocking;
 
 use super::versions::{self, FIRST_CLUSTER_VERSION, VERSIONED_CLUSTER_VERSION};
-use super::{ExtraOptions, Options, Replica, recovery, schemas};
+use super::{ExtraOptions, Options, Replica, recovery, run_blocking, schemas};
 use crate::node::data_dir::founding::{FoundingError, fill, write_alone};
 use file::Head;
 
@@ -158,8 +157,5 @@ pub async fn restore_backup(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
 ) -> Result<T, BackupError> {
-    spawn_blocking(work).await.unwrap_or_else(|error| match error.try_into_panic() {
-        Ok(panic) => std::panic::resume_unwind(panic),
-        Err(_cancelled) => Err(BackupError::Unavailable(ReadError::Stopped)),
-    })
+    run_blocking(work).await.map_err(|_cancelled| BackupError::Unavailable(ReadError::Stopped))?
 }

@@ -74,7 +74,7 @@ use raft_net::{Local, Statistics};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{broadcast, watch};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet, spawn_blocking};
 
 pub use crate::node::StartError;
 pub use crate::node::address::{Address, AddressError};
@@ -375,6 +375,14 @@ impl<M: StateMachine> Drop for Replica<M> {
     fn drop(&mut self) {
         self.exit.kill();
     }
+}
+
+/// Runs `work` on a blocking thread, and propagates its panic. Fails only if the runtime is shutting down.
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
+    spawn_blocking(work).await.map_err(|error| match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(cancelled) => cancelled,
+    })
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -1,6 +1,5 @@
 //! Replica startup: opens the data directory, then starts the Raft node and the background tasks.
 
-use std::panic::resume_unwind;
 use std::sync::Arc;
 
 use raft_core::block::Block;
@@ -10,7 +9,7 @@ use raft_core::state_machine::StateMachine;
 use raft_net::Local;
 use raft_net::connector::Listener;
 use tokio::sync::{broadcast, oneshot, watch};
-use tokio::task::{JoinError, JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 
 use super::comparison::Comparison;
 use super::ending::{self, ExitWatcher};
@@ -22,7 +21,7 @@ use super::replies::Replies;
 use super::requests::Requests;
 use super::schemas::{Reflection, Schemas};
 use super::tags::Tags;
-use super::{ExtraOptions, Options, Replica, recovery, streams, versions};
+use super::{ExtraOptions, Options, Replica, recovery, run_blocking, streams, versions};
 use crate::node::bootstrap::{self, Newcomer, Rules, SurvivorSearch};
 use crate::node::data_dir::{DataDirectory, FORMAT, Peers};
 use crate::node::remedies::RemedyTexts;
@@ -45,12 +44,8 @@ pub(super) async fn start<M: StateMachine>(
     let prepared = prepare(options, &extra, listener, program, reflection).await;
     // Use a blocking thread, because loading a snapshot or closing a database after an error can block. If this future is
     // cancelled, that thread drops the replica, which stops it.
-    let launched = spawn_blocking(move || launch(prepared?, &extra, program, state_machine, attach)).await;
-    let replica = match launched.map_err(JoinError::try_into_panic) {
-        Ok(replica) => replica?,
-        Err(Ok(panic)) => resume_unwind(panic),
-        Err(Err(cancelled)) => return Err(StartError::Threads(cancelled.into())),
-    };
+    let launched = run_blocking(move || launch(prepared?, &extra, program, state_machine, attach)).await;
+    let replica = launched.map_err(|cancelled| StartError::Threads(cancelled.into()))??;
     if let Some(status) = replica.node().status().await {
         replica.proposer.tags.start_after(status.applied.index);
     }
