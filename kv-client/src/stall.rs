@@ -19,6 +19,7 @@ pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// When to give up on a request.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct StallRule {
     /// How long the server may show no activity.
     pub idle_timeout: Duration,
@@ -39,6 +40,12 @@ pub enum Stalled {
 }
 
 impl StallRule {
+    /// Creates a rule with these limits.
+    #[must_use]
+    pub const fn new(idle_timeout: Duration, deadline: Option<Instant>) -> Self {
+        Self { idle_timeout, deadline }
+    }
+
     /// When the request stalls, if the last activity was at `active_at`.
     pub(crate) fn expires_at(self, active_at: Instant) -> Instant {
         self.capped(active_at, self.idle_timeout)

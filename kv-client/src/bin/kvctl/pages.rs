@@ -54,7 +54,7 @@ impl Server<'_> {
     async fn wait<T>(&self, bytes: impl Future<Output = T>) -> Result<T> {
         let idle_timeout = self.global.timeout;
         let deadline = Instant::now().checked_add(STALL_TIMEOUT.max(idle_timeout));
-        Ok(StallRule { idle_timeout, deadline }.wait(bytes, self.global.grace(), || self.probe()).await?)
+        Ok(StallRule::new(idle_timeout, deadline).wait(bytes, self.global.grace(), || self.probe()).await?)
     }
 
     /// Checks that the node is not hung. Any HTTP response counts, even an error status.

@@ -31,7 +31,7 @@ impl Metered {
 
     /// Waits for `request`, and fails once the streams have made no progress for `idle_timeout`.
     pub(super) async fn until_idle<T>(&self, request: impl Future<Output = T>) -> Result<T, Stalled> {
-        let rule = StallRule { idle_timeout: self.idle_timeout, deadline: None };
+        let rule = StallRule::new(self.idle_timeout, None);
         rule.wait(request, Duration::ZERO, || self.progress()).await
     }
 
