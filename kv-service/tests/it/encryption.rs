@@ -17,7 +17,7 @@ use crate::cluster::{Cluster, PATIENCE, eventually, kvctl};
 use crate::http::{PAGES, calls, exchange, request};
 use crate::operator::Said;
 
-/// A directory with a certificate authority, and the certificates that the authority has signed.
+/// A directory with a CA and the certificates that it signed.
 pub(crate) struct Certificates(PathBuf);
 
 impl Certificates {
