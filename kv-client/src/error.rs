@@ -28,7 +28,8 @@ pub enum Error {
     /// The transaction was applied, but its results are lost. Either the results were too long for
     /// a reply, or the first reply was lost and the results were too long to keep for a retry.
     #[error(
-        "the transaction ran its {} branch at revision {revision}, but its results are too long: read the keys",
+        "the transaction ran its `{}` branch at revision {revision}, but its results are too long to return: \
+         read the keys in a separate request",
         if *.succeeded { "then" } else { "else" }
     )]
     ResultsLost {
@@ -131,13 +132,13 @@ pub enum Rejection {
         newest: u64,
     },
     /// The value to increment is not the decimal text of an `i64`.
-    #[error("the value is not a whole number (expected a signed 64-bit number in decimal digits)")]
+    #[error("cannot increment: the value is not a signed 64-bit decimal integer")]
     NotANumber,
     /// The result of an increment does not fit into an `i64`.
     #[error("the sum does not fit into 64 bits")]
     Overflow,
     /// The new value would exceed the maximum length.
-    #[error("the value would be {length} bytes long (at most {most})")]
+    #[error("the value would be {length} bytes long, but the limit is {most} bytes")]
     ValueTooLong {
         /// The length that the value would have, in bytes.
         length: u64,
@@ -147,8 +148,8 @@ pub enum Rejection {
     /// The transaction would copy or return too many bytes of existing values. Divide the transaction into
     /// several smaller ones.
     #[error(
-        "the transaction would copy or return {bytes} bytes of existing values (at most {most}): split it into \
-         smaller transactions"
+        "the transaction would copy or return {bytes} bytes of existing values, but the limit is {most} bytes: \
+         split it into smaller transactions"
     )]
     CopiesTooMuch {
         /// The number of bytes that the transaction would copy.
@@ -188,7 +189,7 @@ pub enum Problem {
     #[error("cannot connect: {0}")]
     Unreachable(Arc<io::Error>),
     /// The connection or the handshake took too long.
-    #[error("no connection within {0:?}")]
+    #[error("the connection attempt timed out after {0:?}")]
     ConnectTimeout(Duration),
     /// The node has refused the connection.
     #[error("{0}")]
@@ -293,7 +294,7 @@ impl Problem {
 
 /// The client has no address to connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no endpoint given (expected at least one host:port)")]
+#[error("no endpoint given: specify at least one host:port")]
 pub struct NoEndpoints;
 
 /// Formats the last failure, if there is one.

@@ -193,7 +193,9 @@ impl<Q: Message, A: Message + Default> Call<Q, A> {
                     return A::decode(message).map(Some).map_err(connection);
                 }
             }
-            let Answers::Open(answers) = &mut self.answers else { unreachable!("the answer has begun") };
+            let Answers::Open(answers) = &mut self.answers else {
+                unreachable!("the response stream must be open once its headers have arrived")
+            };
             match poll_fn(|context| Pin::new(&mut *answers).poll_frame(context)).await {
                 None => return self.result().map(|()| None),
                 Some(frame) => match frame.map_err(connection)?.into_data() {

@@ -114,7 +114,7 @@ pub struct EntryRef<'a> {
 #[non_exhaustive]
 pub enum BlockError {
     /// The header is incomplete.
-    #[error("block header: {found} bytes (expected {expected})")]
+    #[error("truncated block header: {found} bytes (expected {expected})")]
     TruncatedHeader {
         /// The number of bytes in the data.
         found: usize,
@@ -123,7 +123,8 @@ pub enum BlockError {
     },
     /// The block has no entries or no term runs, more runs than entries, or an invalid first index.
     #[error(
-        "block at index {first}: {entries} entries in {runs} term runs (expected at least one of each, and no more runs than entries)"
+        "invalid block at index {first}: {entries} entries in {runs} term runs (expected at least one of each, \
+         and no more runs than entries)"
     )]
     Shape {
         /// The index of the first entry of the block.
@@ -134,7 +135,10 @@ pub enum BlockError {
         runs: u32,
     },
     /// A term run is out of order, or starts outside the block.
-    #[error("block at index {first}: run of term {term} at index {run} is out of order or outside the block")]
+    #[error(
+        "invalid block at index {first}: the run of entries with term {term}, starting at index {run}, is out of \
+         order or outside the block"
+    )]
     Runs {
         /// The index of the first entry of the block.
         first: LogIndex,
@@ -301,7 +305,7 @@ impl Block {
         let first = self.first_index();
         assert!(
             first <= from && from <= through && through <= self.last_index(),
-            "slice {from}..={through} of block {first}..={}",
+            "slice {from}..={through} is out of range for block {first}..={}",
             self.last_index()
         );
         if from == first && through == self.last_index() {

@@ -16,9 +16,9 @@ pub enum StartError {
     /// The log and the newest snapshot do not belong together. The log must either contain the snapshot's
     /// last entry or start after that entry.
     #[error(
-        "start: the snapshot does not match the log: the newest snapshot ends at entry {snapshot}, but the log, which \
-         holds {base} (exclusive) to {last}, has {} there; check that both come from the same directory and point in \
-         time",
+        "start: the snapshot does not match the log. The newest snapshot ends at entry {snapshot}, but the log \
+         has {} at that index. The log starts after {base} and ends at {last}. Check that the snapshot and the \
+         log come from the same directory and point in time",
         term_text(*.found)
     )]
     SnapshotNotInLog {
@@ -35,8 +35,8 @@ pub enum StartError {
     /// The stored `currentTerm` is earlier than the term of an entry in the log. A node stores each term
     /// before the entries of that term, so the disk must have lost the newest `currentTerm` and `votedFor`.
     #[error(
-        "start: the stored term is {current_term}, but entry {entry} has a later term (expected term {} or later): the \
-         term and vote were lost, and another vote could elect two leaders; replace this node with a new one",
+        "start: the latest term and vote were lost: the stored term is {current_term}, but log entry {entry} has \
+         the later term {}. Voting again could elect two leaders, so replace this node with a new one",
         entry.term
     )]
     TermLost {
@@ -48,9 +48,10 @@ pub enum StartError {
     /// Entries are corrupt or missing, and no peer can resend them, because the readable part of the log lists this node
     /// as the only voter.
     #[error(
-        "start: the entry at index {index} is corrupt, or its snapshot is lost. The readable part of the log lists \
-         this node as the only voter, so no peer can resend the entry. If voters were added later, replace this node. \
-         Otherwise restore the directory as it was when the node stopped, or create a new cluster from an export"
+        "start: the entry at index {index} is corrupt, or the snapshot that covers it is missing. The readable \
+         part of the log lists this node as the only voter, so no peer can resend the entry. If voters were added \
+         later, replace this node. Otherwise restore the directory as it was when the node stopped, or create a \
+         new cluster from an export"
     )]
     DamagedAlone {
         /// The first corrupt or missing entry.
@@ -59,9 +60,9 @@ pub enum StartError {
     /// The [on-disk](crate::state_machine::StateMachine::durably_applied) state has applied an entry that was never in
     /// this log.
     #[error(
-        "start: the state machine has applied entry {applied}, which is not in the log (last entry: {last}), so they \
-         come from different nodes or points in time: start with the log that belongs to this state, or move the state \
-         away so that the node rebuilds it from its snapshot, its log and the other members"
+        "start: the state machine has applied entry {applied}, which is not in the log (last entry: {last}). The \
+         state and the log come from different nodes or points in time. Start with the log that belongs to this \
+         state, or move the state aside so that it is rebuilt from the snapshot, the log and the other members"
     )]
     StateNotInLog {
         /// The last entry that the state machine applied.
@@ -106,7 +107,7 @@ pub enum ProposeError {
         leader: Option<NodeId>,
     },
     /// The proposal was not applied, because too many entries are uncommitted. Retry after a short delay.
-    #[error("propose: busy ({uncommitted} bytes uncommitted, at most {limit})")]
+    #[error("propose: busy ({uncommitted} bytes are uncommitted; the limit is {limit})")]
     Busy {
         /// The number of uncommitted bytes.
         uncommitted: usize,
@@ -139,8 +140,8 @@ pub enum ProposeError {
     },
     /// The command requires a newer application version than the cluster is running. Retry once all members are upgraded.
     #[error(
-        "propose: the command does not exist in version {version}; the cluster stays at that version until all \
-         members are upgraded"
+        "propose: the command is not supported in application version {version}; the cluster stays at that \
+         version until all members are upgraded"
     )]
     TooNew {
         /// The version of the cluster.
@@ -164,7 +165,8 @@ pub enum ProposeError {
     /// No cluster was created: the first configuration must not be joint, and must contain this node as a
     /// voter.
     #[error(
-        "initialize: the configuration {} (expected a non-joint configuration with this node, {id}, as a voter)",
+        "initialize: the configuration {}. The first configuration must be non-joint and include this node \
+         ({id}) as a voter",
         if *.joint { "is joint" } else { "does not list this node as a voter" }
     )]
     InvalidFirstConfiguration {
@@ -175,8 +177,8 @@ pub enum ProposeError {
     },
     /// The command was not proposed, because replicas would decode it as a different command.
     #[error(
-        "propose: replicas would decode the command as a different command: check for #[serde(skip)] on an earlier \
-         variant, and check `problem()` for members that use different types"
+        "propose: replicas would decode the command as a different command. Check for #[serde(skip)] on an \
+         earlier enum variant, and call `problem()` to see whether members use different types"
     )]
     Misread,
 }
@@ -285,7 +287,7 @@ pub enum Halt {
         source: ConfigurationError,
     },
     /// This node cannot read a committed entry from its own log.
-    #[error("the node cannot read its entries from index {from} on: {reason}")]
+    #[error("the node cannot read its log entries starting at index {from}: {reason}")]
     LogUnreadable {
         /// The first index requested from the log store.
         from: LogIndex,

@@ -107,7 +107,9 @@ pub enum RecoveryError {
         id: NodeId,
     },
     /// The log is incomplete, and only the lost members might have the missing entries.
-    #[error("the log is corrupt from index {index} on: recover another survivor with an intact log")]
+    #[error(
+        "the log is corrupt starting at index {index}: recover another surviving member whose log is intact"
+    )]
     Damaged {
         /// The first corrupt or missing entry.
         index: LogIndex,

@@ -107,7 +107,9 @@ pub enum OptionsError {
         found: u32,
     },
     /// The heartbeat interval is zero, or so long that followers would campaign against a healthy leader.
-    #[error("heartbeat_interval is {heartbeat:?} (expected at most half of election_timeout, {election:?})")]
+    #[error(
+        "heartbeat_interval is {heartbeat:?}, but must be nonzero and at most half of election_timeout ({election:?})"
+    )]
     Heartbeat {
         /// The value of `heartbeat_interval`.
         heartbeat: Duration,

@@ -14,13 +14,13 @@ use crate::types::{ClusterId, NodeId};
 #[non_exhaustive]
 pub enum SendError {
     /// No address is known for the peer.
-    #[error("peer {to}: no address known")]
+    #[error("cannot send to peer {to}: no address known")]
     UnknownPeer {
         /// The receiver of the message.
         to: NodeId,
     },
     /// The transport is not connected to the peer, or the queue for the peer is full.
-    #[error("peer {to}: not connected, or its queue is full")]
+    #[error("cannot send to peer {to}: not connected, or the send queue is full")]
     Unavailable {
         /// The receiver of the message.
         to: NodeId,

@@ -43,7 +43,7 @@ impl fmt::Debug for NodeId {
 
 /// The text is not a node id: it must have 16 hex digits, and at least one digit must not be zero.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("node id {found:?}: expected 16 hex digits, not all zero")]
+#[error("invalid node id {found:?}: expected 16 hex digits, not all zero")]
 pub struct ParseNodeIdError {
     /// The text that is not a node id.
     pub found: String,

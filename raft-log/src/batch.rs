@@ -89,7 +89,7 @@ impl BatchKind {
 #[non_exhaustive]
 pub enum BatchFault {
     /// There are only zeros, so no batch was written here.
-    #[error("found zeros (expected a batch header)")]
+    #[error("found zeros instead of a batch header")]
     Blank,
     /// The bytes neither start with the magic number of a batch nor are all zeros.
     #[error("batch magic is {found:#010x} (expected {expected:#010x})")]
@@ -134,7 +134,7 @@ pub enum BatchFault {
         expected: u32,
     },
     /// The batch would reach past the end of its segment.
-    #[error("batch is {found} bytes long (expected at most {room})")]
+    #[error("batch is {found} bytes long, but only {room} bytes remain in the segment")]
     Length {
         /// Length of the batch in bytes, according to its header.
         found: u64,
@@ -142,9 +142,7 @@ pub enum BatchFault {
         room: u64,
     },
     /// This version does not support the batch's kind or one of its flags.
-    #[error(
-        "batch kind is {kind} with flags {flags:#04x} (expected a kind and flags that this version supports)"
-    )]
+    #[error("this version does not support batch kind {kind} with flags {flags:#04x}")]
     Kind {
         /// The kind byte.
         kind: u8,
@@ -163,7 +161,7 @@ pub enum BatchFault {
         expected: u64,
     },
     /// An index or term in the batch contradicts the entries of the earlier batches.
-    #[error("batch follows entry {found} (expected {expected})")]
+    #[error("batch refers to entry {found}, which is inconsistent with entry {expected} in the log")]
     Base {
         /// The entry that does not match the log: the entry that the batch claims to follow, or one of the
         /// batch's own entries.

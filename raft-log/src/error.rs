@@ -15,9 +15,9 @@ use crate::page::PageFault;
 ///
 /// Restoring an older copy of the directory is unsafe. A node that has lost its vote may vote twice in one term.
 /// If a node has lost acknowledged entries, the cluster may lose committed entries.
-pub(crate) const ADVICE: &str = "restore this directory to its exact latest state, never an older copy, which would be missing votes and \
-    acknowledged entries. If that is impossible, replace this node with a new node that has an empty directory and a new id, \
-    through a membership change";
+pub(crate) const ADVICE: &str = "restore this directory to its exact latest state. Never restore an older copy, which would be missing votes \
+     and acknowledged entries. If the latest state is unavailable, use a membership change to replace this node \
+     with a new node that has an empty directory and a new id";
 
 /// A file system operation performed by the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ pub enum OpenError {
     Io(#[from] IoFailure),
     /// The directory has no log. Create one, or correct the path.
     #[error(
-        "{}: found no log (expected a directory with a file \"meta\"); correct the path, or create a log here",
+        "{}: found no log (the file \"meta\" does not exist); correct the path, or create a log here",
         dir.display()
     )]
     NotInitialised {
@@ -156,8 +156,8 @@ pub enum OpenError {
     /// Both copies of one version of the metadata are unreadable. The cause is corruption, because a crash
     /// can interrupt the write of at most one copy. The copies may have contained the newest term and vote.
     #[error(
-        "{}: both copies in slots {} and {} are corrupt (first copy: {first}; second copy: {second}), so the newest term \
-         and vote may be lost; {ADVICE}",
+        "{}: the metadata copies in slots {} and {} are both corrupt (first copy: {first}; second copy: \
+         {second}), so the newest term and vote may be lost; {ADVICE}",
         path.display(), slots[0], slots[1]
     )]
     MetadataDamaged {
@@ -182,7 +182,8 @@ pub enum OpenError {
     },
     /// The file was written by a newer release. Run that release.
     #[error(
-        "{}: format version is {found} (expected at most {newest}); run the newer version that wrote it",
+        "{}: format version is {found}, but this release supports only versions up to {newest}; run the newer \
+         release that wrote this file",
         path.display()
     )]
     NewerFormat {
@@ -239,8 +240,8 @@ pub enum OpenError {
     /// A configuration entry has a valid checksum but cannot be decoded. Either a newer release wrote it, or there is a
     /// bug.
     #[error(
-        "{}, offset {offset}: configuration entry {index}: {source}; run the newer version that wrote it, or report \
-         a bug if there is none",
+        "{}, offset {offset}: cannot decode configuration entry {index}: {source}. If a newer release wrote this \
+         log, run that release. Otherwise, report a bug",
         path.display()
     )]
     Configuration {
@@ -256,8 +257,8 @@ pub enum OpenError {
     /// The last entry has a later term than the metadata. So the metadata is older than the log or the
     /// snapshot.
     #[error(
-        "{}: the stored term is {current_term} (expected at least the term of entry {last}), so the newest term and vote \
-         are lost; {ADVICE}",
+        "{}: the stored term, {current_term}, is lower than the term of entry {last}, so the newest term and \
+         vote are lost; {ADVICE}",
         path.display()
     )]
     LostMetadata {
@@ -274,9 +275,9 @@ pub enum OpenError {
     /// If the cluster has other members, call [`open`](crate::open) again, and pass `base` as its `floor`
     /// argument. The log keeps its entries, and the node gets a snapshot from the leader.
     #[error(
-        "{}: the log starts after entry {base}, but the newest intact snapshot ends at entry {floor} (expected {base} or \
-         later), so the entries between them are lost; restore the newer snapshot that covered them, or open the log \
-         with {base} as its floor to get one from the leader, or else {ADVICE}",
+        "{}: the log starts after entry {base}, but the newest intact snapshot ends at entry {floor}, so the \
+         entries between them are lost. Restore a snapshot that ends at entry {base} or later, or pass {base} as \
+         the `floor` argument of `open` to fetch a snapshot from the leader. If neither is possible, {ADVICE}",
         dir.display()
     )]
     EntriesLost {

@@ -182,7 +182,10 @@ impl<F: Fs> Segment<F> {
     /// If the range starts before `durable_end`. Durable bytes must never change, see [`crate::map`].
     pub(crate) fn write(&self, direct: Option<&F::File>, pages: &[u8], offset: u64) -> Result<(), IoFailure> {
         let end = offset + pages.len() as u64;
-        assert!(self.durable_end() <= offset && end <= self.capacity, "durable bytes never change");
+        assert!(
+            self.durable_end() <= offset && end <= self.capacity,
+            "cannot overwrite durable bytes or write past the end of the segment"
+        );
         let is_direct = self.is_direct.lock().unwrap_or_else(PoisonError::into_inner);
         let written = match *is_direct {
             true => match direct.map(|direct| direct.write_all_at(pages, offset)) {
@@ -263,7 +266,7 @@ impl<F: Fs> Segment<F> {
     /// # Panics
     /// If the range reaches past `durable_end`. Only durable bytes are safe to map, see [`crate::map`].
     pub(crate) fn view(&self, offset: u64, length: u64) -> Result<Bytes, IoFailure> {
-        assert!(offset + length <= self.durable_end(), "only durable bytes are read");
+        assert!(offset + length <= self.durable_end(), "cannot read bytes that are not yet durable");
         let failure = IoFailure::on(Action::Read, &self.path);
         let (Ok(start), Ok(length)) = (usize::try_from(offset), usize::try_from(length)) else {
             return Err(failure(io::ErrorKind::FileTooLarge.into()));

@@ -89,7 +89,7 @@ impl fmt::Display for FramePart {
 
 /// A part of a frame is longer than the limits allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("frame {part} of {found} bytes (allowed {allowed})")]
+#[error("frame {part} of {found} bytes exceeds the limit of {allowed} bytes")]
 pub struct TooLong {
     /// The part that is too long.
     pub part: FramePart,

@@ -68,7 +68,7 @@ impl fmt::Display for Preamble {
 /// The stream starts with the bytes of another protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the stream starts with \"{}\" (expected \"{}\", {expected}): {}",
+    "the stream starts with \"{}\" (expected \"{}\" for {expected}): {}",
     .found.escape_ascii(),
     .expected.bytes().escape_ascii(),
     self.advice()

@@ -18,7 +18,7 @@ use crate::flaw::FileError;
 
 /// An option is out of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("snapshot option {field} is {found} (expected {least} to {greatest}); correct it")]
+#[error("snapshot option {field} is {found}, but must be between {least} and {greatest}")]
 pub struct OptionsError {
     /// Name of the option.
     pub field: &'static str,
@@ -46,7 +46,8 @@ pub struct FsError {
 /// are durable. See the contract of [`Fs`](raft_core::fs::Fs).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
-    "an earlier fsync of the directory failed, so its file names may not be durable; repair the disk and restart the node"
+    "an earlier fsync of the directory failed, so newly created or renamed files may not survive a crash; repair \
+     the disk and restart the node"
 )]
 pub struct SyncFailedBefore;
 
@@ -85,7 +86,8 @@ pub enum OpenError {
 pub enum JobError {
     /// The snapshot is not newer than the published one. No action is needed.
     #[error(
-        "snapshot of entry {last}: not newer than the published snapshot of entry {latest}; no action is needed"
+        "skipped the snapshot of entry {last} because it is not newer than the published snapshot of entry \
+         {latest}; no action is needed"
     )]
     NotNewer {
         /// Last entry of the refused snapshot.
@@ -96,7 +98,8 @@ pub enum JobError {
     /// The snapshot to publish has not been received completely since this process started. The leader must
     /// start the transfer again.
     #[error(
-        "snapshot of entry {last}: no transfer completed since this process started; the leader must offer it again"
+        "cannot publish the snapshot of entry {last}: no transfer completed for it since this process started; \
+         the leader must send the snapshot again"
     )]
     NotReceived {
         /// Last entry of the snapshot.
@@ -122,7 +125,7 @@ pub enum JobError {
     },
     /// The job panicked, probably in the state machine's `SnapshotView::write_to`. The store continues to
     /// work.
-    #[error("snapshot of entry {last}: panic: {message}; report this bug")]
+    #[error("the snapshot job for entry {last} panicked: {message}; report this bug")]
     Panicked {
         /// Last entry of the snapshot.
         last: EntryId,
@@ -130,7 +133,10 @@ pub enum JobError {
         message: String,
     },
     /// Too many jobs are waiting. Try again when a job is done.
-    #[error("snapshot of entry {last}: {waiting} jobs are already waiting; retry when a job finishes")]
+    #[error(
+        "cannot queue the snapshot job for entry {last}: {waiting} jobs are already waiting; retry when a job \
+         finishes"
+    )]
     Busy {
         /// Last entry of the snapshot.
         last: EntryId,
@@ -138,7 +144,7 @@ pub enum JobError {
         waiting: usize,
     },
     /// The store is closing. Open it again, then retry the job.
-    #[error("snapshot of entry {last}: the store is closing; retry after opening it again")]
+    #[error("cannot save the snapshot of entry {last}: the store is closing; reopen the store and retry")]
     Closing {
         /// Last entry of the snapshot.
         last: EntryId,
@@ -169,7 +175,8 @@ pub enum TransferError {
     /// The leader's snapshot offer (the message that starts a transfer) has a chunk size or a chunk count
     /// that is out of range. The sender has a bug, or is an incompatible program.
     #[error(
-        "snapshot offer of entry {last}: {field} is {found} (expected {least} to {greatest}); check the sender's version"
+        "cannot receive the snapshot of entry {last}: {field} is {found}, but must be between {least} and \
+         {greatest}; check that the sender runs a compatible version"
     )]
     Offer {
         /// Last entry of the offered snapshot.
@@ -185,7 +192,8 @@ pub enum TransferError {
     },
     /// The snapshot is not newer than the published one. No action is needed.
     #[error(
-        "snapshot offer of entry {last}: not newer than the published snapshot of entry {latest}; no action is needed"
+        "declined the incoming snapshot of entry {last} because it is not newer than the published snapshot of \
+         entry {latest}; no action is needed"
     )]
     NotNewer {
         /// Last entry of the offered snapshot.
@@ -195,8 +203,8 @@ pub enum TransferError {
     },
     /// The offered snapshot does not fit on the disk. The store removes older snapshots to free space for the next offer.
     #[error(
-        "snapshot offer of entry {last}: the disk has {free} free bytes, but {needed} are needed; add disk \
-         space if this error repeats"
+        "cannot receive the snapshot of entry {last}: the disk has {free} free bytes, but {needed} are needed; \
+         add disk space if this error repeats"
     )]
     NoRoom {
         /// Last entry of the offered snapshot.
@@ -207,7 +215,9 @@ pub enum TransferError {
         needed: u64,
     },
     /// A newer transfer has replaced this one. The store receives only one snapshot at a time.
-    #[error("snapshot transfer of entry {last}: superseded by a newer transfer; no action is needed")]
+    #[error(
+        "the transfer of the snapshot of entry {last} was superseded by a newer transfer; no action is needed"
+    )]
     Superseded {
         /// Last entry of the snapshot.
         last: EntryId,
@@ -215,8 +225,8 @@ pub enum TransferError {
     /// The store closed the file of this transfer to free space on a full disk. The store does so only if a
     /// newer snapshot exists.
     #[error(
-        "snapshot transfer of entry {last}: the disk is full, so this older snapshot was removed; the next \
-         transfer sends the newest one"
+        "cannot send the snapshot of entry {last}: it was removed because the disk is full and a newer snapshot \
+         exists. The next transfer will send the newest snapshot"
     )]
     Removed {
         /// Last entry of the removed snapshot.
@@ -225,7 +235,8 @@ pub enum TransferError {
     /// `ChunkSink` methods were called out of order. `have` must be the first call, and no call may follow `finish` or an
     /// error.
     #[error(
-        "snapshot transfer of entry {last}: {called} called before `have`, after `finish` or after an error; report this bug"
+        "cannot receive the snapshot of entry {last}: {called} was called out of order (before `have`, after \
+         `finish` or after an error); report this bug"
     )]
     OutOfOrder {
         /// Last entry of the snapshot.
@@ -235,7 +246,8 @@ pub enum TransferError {
     },
     /// The file has no chunk of this number, or the chunk has the wrong length.
     #[error(
-        "snapshot chunk {number}: {found} bytes (expected {expected}; the file has {chunks} chunks); report this bug"
+        "invalid snapshot chunk number or length: chunk {number} of {chunks} has {found} bytes, expected \
+         {expected}; report this bug"
     )]
     Chunk {
         /// Number of the chunk, from 0.
@@ -249,7 +261,8 @@ pub enum TransferError {
     },
     /// The caller called `finish` before all chunks had arrived.
     #[error(
-        "snapshot transfer of entry {last}: chunk {number} of {chunks} is missing; send it, then finish again"
+        "cannot finish receiving the snapshot of entry {last}: chunk {number} of {chunks} is missing; send that \
+         chunk, then call `finish` again"
     )]
     Missing {
         /// Last entry of the snapshot.

@@ -44,7 +44,7 @@ pub enum Flaw {
     },
     /// The file does not start or end like a snapshot file.
     #[error(
-        "offset {offset}: found {:?} (expected {:?}); check the disk",
+        "invalid magic number at offset {offset}: found {:?}, expected {:?}; check the disk",
         found.escape_ascii().to_string(), expected.escape_ascii().to_string()
     )]
     Magic {
@@ -107,8 +107,8 @@ pub enum Flaw {
     },
     /// The configuration in the file cannot be decoded.
     #[error(
-        "offset {offset}: cannot decode the configuration: {source}; if a newer version wrote the file, run that version; \
-         otherwise report a bug"
+        "cannot decode the configuration at offset {offset}: {source}. If a newer version wrote the file, run \
+         that version. Otherwise, report a bug"
     )]
     Configuration {
         /// Offset of the configuration in the file, not counting page checksums.
@@ -117,7 +117,10 @@ pub enum Flaw {
         source: ConfigurationError,
     },
     /// A newer version wrote the file. The file is intact.
-    #[error("{field} is {found} (expected at most {supported}); run the newer version that wrote the file")]
+    #[error(
+        "{field} is {found}, but this binary supports at most {supported}; run the newer version that wrote the \
+         file"
+    )]
     Unsupported {
         /// Name of the field with the unsupported value.
         field: &'static str,
@@ -168,7 +171,7 @@ impl fmt::Display for MetaSummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let members = self.0.configuration.as_ref().map_or(0, |configuration| configuration.members().len());
         let set_at = self.0.configuration_index;
-        write!(f, "entry {} with {members} members configured at index {set_at}", self.0.last)
+        write!(f, "entry {} with {members} members as of log index {set_at}", self.0.last)
     }
 }
 

@@ -99,7 +99,11 @@ impl fmt::Display for Damaged {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}; ", self.reason)?;
         match &self.set_aside {
-            Some(path) => write!(f, "renamed to {}, remove it when it is no longer needed", path.display())?,
+            Some(path) => write!(
+                f,
+                "the file was renamed to {} and can be removed when you no longer need it",
+                path.display()
+            )?,
             None => f.write_str("not renamed")?,
         }
         write!(f, "; {ADVICE}")

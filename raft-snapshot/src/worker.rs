@@ -200,7 +200,7 @@ impl<F: Fs> Worker<F> {
         let removed =
             if lacks_room { self.shared.remove_spare_snapshots().map(drop) } else { self.keep(KEPT) };
         if let Err(error) = removed {
-            tracing::warn!(%error, "cannot remove an old snapshot; the next job will retry");
+            tracing::warn!(%error, "cannot remove an old snapshot; the next snapshot job will retry");
         }
         self.remove_parts_through(self.shared.last());
     }

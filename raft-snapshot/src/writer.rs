@@ -52,7 +52,7 @@ pub(crate) struct FileWriter<'a, F> {
 
 /// The error for a snapshot whose `SnapshotView` has ignored an earlier write error.
 #[derive(Debug, thiserror::Error)]
-#[error("an earlier write failed, but the view ignored the error")]
+#[error("an earlier write failed, but the state machine's `SnapshotView` ignored the error")]
 struct Ignored;
 
 impl<'a, F: File> FileWriter<'a, F> {

@@ -67,7 +67,7 @@ def a_restored_and_idle_3_4_is_ready_once_its_absent_member_is_removed(site):
     restore(members, f"{OLD_ETCD}ctl", ["saved.db"] * 3)
     url = site.members(1)[0]["ETCD_LISTEN_PEER_URLS"]
     members[0].etcdctl(f"member add absent --peer-urls {url}")
-    members[0].etcdctl(verdict(members[0]).split("or run etcdctl ")[1])
+    members[0].etcdctl(verdict(members[0]).split("for good, run etcdctl ")[1])
     migrate(members)
 
 

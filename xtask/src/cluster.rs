@@ -181,7 +181,7 @@ impl Cluster {
         let cluster = serde_json::from_str(&text);
         cluster.map(Some).with_context(|| {
             format!(
-                "{} is not a cluster file: stop the cluster's kvd processes, then remove the file",
+                "{} is not a valid cluster state file: stop the cluster's kvd processes, then remove the file",
                 path.display()
             )
         })

@@ -42,7 +42,8 @@ pub(crate) fn write(prefix: &Path) -> Result<()> {
         if source.is_none() || !used.contains(&vec![name.as_str(), &format!("v{version}")]) {
             continue;
         }
-        text += &format!("{name} {version}: {}\n", license.as_deref().unwrap_or("see its file below"));
+        text +=
+            &format!("{name} {version}: {}\n", license.as_deref().unwrap_or("see its license file below"));
         for file in fs::read_dir(manifest_path.with_file_name(""))? {
             let file = file?;
             let file_name = file.file_name().to_string_lossy().to_uppercase();

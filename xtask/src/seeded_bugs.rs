@@ -89,7 +89,10 @@ impl Parser<'_> {
         }
         let incomplete = self.bugs.iter().find(|bug| bug.rule.is_empty() || bug.edits.is_empty());
         match incomplete {
-            Some(bug) => Err(Fault::new(bug.line, format!("{}: expected a rule and an edit", bug.name))),
+            Some(bug) => Err(Fault::new(
+                bug.line,
+                format!("seeded bug {} is incomplete: it needs a rule and at least one edit", bug.name),
+            )),
             None => Ok(self.bugs),
         }
     }
@@ -113,7 +116,11 @@ impl Parser<'_> {
                 "+ " => &mut edit.new,
                 "  " if is_past => &mut edit.after,
                 "  " => &mut edit.before,
-                _ => return Err("expected `- OLD`, `+ NEW` or two spaces and context".to_owned()),
+                _ => return Err(
+                    "invalid line in an edit: expected `- OLD`, `+ NEW`, or a context line indented by two \
+                     spaces"
+                        .to_owned(),
+                ),
             };
             part.push_str(code);
             part.push('\n');

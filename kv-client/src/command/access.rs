@@ -256,16 +256,21 @@ pub enum AccessError {
     #[error("the user does not have this role")]
     RoleNotGranted,
     /// The role has no permission for exactly this range.
-    #[error("the role has no permission for exactly these keys")]
+    #[error("the role has no permission entry for this exact key range")]
     PermissionUnknown,
     /// Authentication cannot be enabled, because the user `root` does not exist.
-    #[error("there is no user root: add it first")]
+    #[error("cannot enable authentication because there is no user root: add that user first")]
     NoRootUser,
     /// Authentication cannot be enabled, because the user `root` lacks the role `root`.
-    #[error("the user root does not have the role root: grant it first")]
+    #[error(
+        "cannot enable authentication because the root user does not have the root role: grant the role first"
+    )]
     NoRootRole,
     /// Authentication cannot be enabled, because the user `root` has no password, and the cluster version is below 5.
-    #[error("the user root has no password: set one first, or complete the upgrade to cluster version 5")]
+    #[error(
+        "cannot enable authentication because the user root has no password: set a password first, or complete \
+         the upgrade to cluster version 5"
+    )]
     NoRootPassword,
     /// The change would remove the user `root` or its role `root` while authentication is enabled.
     #[error("the user root must keep the root role while authentication is enabled")]

@@ -98,12 +98,12 @@ impl fmt::Display for Field {
             Self::Revision => "revision",
             Self::Session => "session",
             Self::Command => "command",
-            Self::After => "key to continue after",
+            Self::After => "continuation key",
             Self::Ranges => "number of ranges",
             Self::TimeToLive => "time to live",
             Self::Term => "term",
             Self::Time => "time",
-            Self::Access => "change of users and roles",
+            Self::Access => "user or role change",
             Self::Name => "name",
             Self::Password => "password",
         })
@@ -136,7 +136,7 @@ pub enum CommandError {
         found: u64,
     },
     /// The query of a read operation cannot be decoded.
-    #[error("the query of a read cannot be decoded")]
+    #[error("cannot decode the query of a read operation")]
     Query,
     /// A transaction changes a key twice.
     #[error("the transaction changes key \"{key}\" twice, but each key may be changed only once")]
@@ -146,8 +146,9 @@ pub enum CommandError {
     },
     /// The session tag is invalid.
     #[error(
-        "session {session}: sequence {sequence} with lowest unacknowledged {lowest_unacknowledged} (expected a \
-         session other than 0, and a sequence less than {} above the lowest)",
+        "invalid session tag (session {session}, sequence number {sequence}, lowest unacknowledged number \
+         {lowest_unacknowledged}). The session must not be 0, and the sequence number must be in the window of {} \
+         numbers that starts at the lowest unacknowledged number",
         super::SESSION_WINDOW
     )]
     SessionTag {
@@ -178,7 +179,7 @@ pub enum CommandError {
         kind: u8,
     },
     /// The change in a `ChangeAccess` command cannot be decoded.
-    #[error("the change of users and roles cannot be decoded")]
+    #[error("cannot decode the user or role change")]
     Access,
 }
 
@@ -201,5 +202,5 @@ const fn unit(field: Field) -> &'static str {
 /// Returns the name to show in a limit error. The limit on visited keys reuses `Field::Query`, because released clients
 /// cannot decode a new variant.
 fn limited(field: &Field) -> &dyn fmt::Display {
-    if *field == Field::Query { &"number of visited keys in a transaction that writes" } else { field }
+    if *field == Field::Query { &"number of visited keys in a write transaction" } else { field }
 }

@@ -88,7 +88,7 @@ impl<'a> KeyValue<'a> {
 
 /// The last record of a page is incomplete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("page: the last {left} bytes are not a complete record")]
+#[error("invalid result page: the last {left} bytes are not a complete record")]
 pub struct PageError {
     /// The length of the incomplete record, in bytes.
     pub left: usize,

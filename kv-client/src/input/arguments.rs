@@ -113,7 +113,7 @@ fn boolean(text: &str) -> Result<bool, &'static str> {
     match &*trim(text).to_ascii_lowercase() {
         "1" | "true" | "yes" | "on" => Ok(true),
         "0" | "false" | "no" | "off" | "" => Ok(false),
-        _ => Err("expected 1, true, yes or on; or 0, false, no or off"),
+        _ => Err("expected a boolean: true/false, yes/no, on/off or 1/0"),
     }
 }
 
@@ -122,10 +122,10 @@ fn boolean(text: &str) -> Result<bool, &'static str> {
 #[non_exhaustive]
 pub enum PathError {
     /// The user has no home directory.
-    #[error("~ means the home directory, but HOME is not an absolute path: write the full path")]
+    #[error("cannot expand ~ because HOME is not an absolute path: write the full path")]
     NoHome,
     /// The path starts with `~NAME/`.
-    #[error("only ~/ is expanded, and not the home directory of another user: write the full path")]
+    #[error("cannot expand another user's home directory (only ~/ is expanded): write the full path")]
     OtherUser,
 }
 

@@ -30,8 +30,8 @@ pub fn new(user: &str) -> io::Result<Secret> {
     }
     let terminal =
         terminal().map_err(|error| context("cannot open the terminal to ask for the new password", error))?;
-    let password = ask(&terminal, &format!("New password of {user}: "))?;
-    match password == ask(&terminal, "The same password again: ")? {
+    let password = ask(&terminal, &format!("New password for {user}: "))?;
+    match password == ask(&terminal, "Retype the password: ")? {
         true => Ok(password),
         false => Err(io::Error::other("the passwords differ")),
     }

@@ -117,7 +117,7 @@ pub struct Welcome {
 pub enum HelloRefusal {
     /// The client and the node support no common protocol version.
     #[error(
-        "the client supports protocol {client}, node {name} supports {node}: upgrade the {}",
+        "the client supports protocol {client}, but node {name} supports {node}: upgrade the {}",
         if client.newest < node.newest { "client" } else { "node" }
     )]
     Protocol {
@@ -145,7 +145,7 @@ pub enum HelloRefusal {
         most: u32,
     },
     /// The node cannot check the credentials now, because it cannot reach a majority of the voters.
-    #[error("node {name} cannot admit a client now: {reason}")]
+    #[error("node {name} cannot accept clients right now: {reason}")]
     NotReady {
         /// The name of the node.
         name: String,

@@ -55,7 +55,10 @@ pub enum WishedRole {
 #[non_exhaustive]
 pub enum ChangeRefusal {
     /// Another change is in progress.
-    #[error("another change is in progress (entry {index} is not committed): wait for it, then try again")]
+    #[error(
+        "another change is in progress (log entry {index} is not committed yet): wait for it to finish, then try \
+         again"
+    )]
     InProgress {
         /// The index of the entry with the other change.
         index: u64,
@@ -64,7 +67,7 @@ pub enum ChangeRefusal {
     #[error("the new leader has not yet committed an entry of its term: try again")]
     TooEarly,
     /// The request would change nothing: the membership is already as requested.
-    #[error("the members already match the request")]
+    #[error("the cluster already has the requested membership")]
     Unchanged,
     /// No member has this id.
     #[error("node {id:016x} is not a member")]
@@ -73,7 +76,7 @@ pub enum ChangeRefusal {
         id: u64,
     },
     /// The id is 0, which is not valid.
-    #[error("0 is not a node id")]
+    #[error("0 is not a valid node id")]
     NoId,
     /// The same member is listed twice.
     #[error("node {id:016x} is listed twice in one change")]
@@ -91,7 +94,10 @@ pub enum ChangeRefusal {
     #[error("no voter would be left")]
     NoVoter,
     /// Another member has the same name, or a name or an address is empty or too long.
-    #[error("another member has that name, or a name or address is empty or longer than 65535 bytes")]
+    #[error(
+        "invalid member name or address: names must be unique, and each name and address must be 1 to 65535 \
+         bytes long"
+    )]
     BadText,
     /// The new member runs a release that does not support the cluster's current format version.
     #[error(
@@ -108,8 +114,9 @@ pub enum ChangeRefusal {
     /// Too few voters in the new configuration are reachable, so the change and all writes would block until a quorum
     /// responds. A forced change skips this check.
     #[error(
-        "after the change, {needed} of the {voters} voters must answer, but only {reachable} do (no answer from {}): the \
-         change and all writes would wait until enough voters answer",
+        "the change would lose quorum: {needed} of the {voters} voters would have to respond, but only \
+         {reachable} can be reached (no answer from {}). The change and all writes would block until a quorum \
+         responds",
         .silent.join(", ")
     )]
     QuorumAtRisk {
@@ -132,7 +139,9 @@ pub enum ChangeRefusal {
         limit: u64,
     },
     /// The names and addresses of all members exceed their maximum total length.
-    #[error("the members' names and addresses take {found} bytes (expected at most {limit}): shorten them")]
+    #[error(
+        "the member names and addresses total {found} bytes, but the limit is {limit} bytes: shorten them"
+    )]
     TooLarge {
         /// The total length of the names and addresses, in bytes.
         found: u64,
@@ -175,6 +184,6 @@ pub enum MoveRefusal {
         to: u64,
     },
     /// The leader is the only voter.
-    #[error("there is no other voter: add one, or promote a learner, first")]
+    #[error("there is no other voter: add a voter or promote a learner first")]
     OnlyVoter,
 }

@@ -149,7 +149,9 @@ pub enum Refusal {
     #[error("{0}")]
     Unknown(Reason),
     /// The node has not applied the revision that the read needs.
-    #[error("the node is at revision {found} (the read needs {wanted}): try again, or ask another node")]
+    #[error(
+        "the node is at revision {found}, but the read needs revision {wanted}: try again, or ask another node"
+    )]
     RevisionNotReached {
         /// The revision that the read needs.
         wanted: u64,
@@ -176,7 +178,8 @@ pub enum Refusal {
     /// The write was rejected because too few voters have free disk space and memory, or the store has reached its quota.
     /// Deletes, reads and elections still work.
     #[error(
-        "no room: disk space or memory has run out, or the store has reached its quota (see kvctl doctor); delete keys, which still works"
+        "no room: disk space or memory has run out, or the store has reached its quota (see kvctl \
+         doctor). You can still delete keys to free space"
     )]
     NoRoom,
     /// The command needs a higher cluster version (the format version that all members support). Some members
@@ -223,7 +226,8 @@ pub enum Reason {
     /// The node has not applied any entry since it restarted, so its state may be older than the state that
     /// it served before the restart.
     #[error(
-        "the node has applied no entry since it started: ask another node, or try again when it has a leader"
+        "the node has not applied any log entry since it started, so its data may be stale: ask another node, or \
+         try again when this node has a leader"
     )]
     NothingApplied,
     /// The node is transferring leadership, and does not know yet whether the successor has become
@@ -232,7 +236,10 @@ pub enum Reason {
     Transferring,
     /// The newest configuration in the node's log does not contain the node. The node was removed
     /// from the cluster, or was not added yet, so its data may be outdated.
-    #[error("the node is not a member of its cluster: ask a member (see kvctl status)")]
+    #[error(
+        "the node is not a member of the cluster (it was removed, or has not been added yet): ask a member (see \
+         kvctl status)"
+    )]
     NoMember,
 }
 

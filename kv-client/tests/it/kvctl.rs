@@ -180,7 +180,9 @@ fn an_increment_that_was_sent_twice_counts_once() {
 fn the_exit_code_shows_why_a_command_failed() {
     let bed = Bed::new();
     bed.run(&["put", "k", "v"]).exits_with(0);
-    bed.run(&["incr", "k"]).exits_with(1).says("error: the value is not a whole number");
+    bed.run(&["incr", "k"])
+        .exits_with(1)
+        .says("error: cannot increment: the value is not a signed 64-bit decimal integer");
     bed.run(&["put", "", "v"]).exits_with(1).says("error: not applied: key is 0 bytes (expected 1 to 4096)");
     bed.run(&["put", "k"]).exits_with(2);
     bed.run(&["get", "--nonsense"]).exits_with(2);
@@ -253,7 +255,9 @@ fn an_endpoint_can_be_a_url_but_only_without_encryption() {
     let plain = format!("http://{}/", bed.addresses[2]);
     bed.run(&["-e", &plain, "put", "k", "v"]).exits_with(0);
     for refused in [&plain.replace("http", "https"), "127.0.0.1", "n1:port", ":7101", "127.0.0.1:0"] {
-        bed.run(&["-e", refused, "get", "k"]).exits_with(2).says("expected HOST:PORT; --tls-ca encrypts");
+        bed.run(&["-e", refused, "get", "k"])
+            .exits_with(2)
+            .says("expected HOST:PORT. To connect with TLS, use --tls-ca");
     }
 }
 

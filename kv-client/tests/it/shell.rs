@@ -65,7 +65,7 @@ fn no_command_of_a_script_reads_standard_input() {
     let bed = Bed::new();
     for command in ["put a -", "append a -", "import -", "cas a - b"] {
         let run = shell(&bed, &[], &format!("{command}\nput b 1")).exits_with(2);
-        run.says("the shell reads its commands from standard input");
+        run.says("standard input, because the shell reads its commands from there");
     }
     assert_eq!(bed.value(b"b"), None);
 }

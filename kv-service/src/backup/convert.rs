@@ -113,7 +113,7 @@ fn check_path(source: &Path, path: &Path, directory: &Path) -> Result<(), Backup
         source
     };
     let problem = if source.canonicalize().is_ok_and(|source| whole.starts_with(source)) {
-        "is the source, or is in its directory"
+        "is the source, or is inside the source directory"
     } else if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
         "exists, but is not a regular file"
     } else {
@@ -130,7 +130,8 @@ fn root_hash(backup: &Backup, password: Option<&Secret>) -> Result<Option<Passwo
         None => return Ok(None),
         Some(Secret(password)) => match bcrypt::hash(password, bcrypt::USUAL_COST) {
             None => format!(
-                "the new root password has {} bytes (expected 1 to {}), or contains a NUL byte",
+                "invalid new root password ({} bytes): it must be 1 to {} bytes long and must not contain a NUL \
+                 byte",
                 password.len(),
                 bcrypt::PASSWORD_BYTES
             ),

@@ -36,8 +36,9 @@ pub(super) fn read(dir: &Path) -> Result<(Store, Vec<String>), BackupError> {
     let (backup, LogEnd { last, configuration }) = read_with_end(dir)?;
     let warning = configuration.filter(|members| members.members().len() > 1).map(|_| {
         format!(
-            "the log ends with entry {} of term {}. Its last entries are treated as committed, and other members may have \
-             newer entries: use the directory of the member with the highest term, and then the highest entry",
+            "the log ends with entry {} of term {}. Its last entries are treated as committed. Other members may \
+             have newer entries, so use the directory of the member whose log ends in the highest term. If the \
+             terms are equal, choose the highest log index",
             last.index, last.term
         )
     });
@@ -113,8 +114,8 @@ pub(crate) fn continue_with_log(
     }
 }
 
-const NAME_A_SOURCE: &str = "name a backup, an etcd snapshot, a continuous backup target, or the data directory of a \
-    stopped kvd node";
+const NAME_A_SOURCE: &str = "specify a backup, an etcd snapshot, a continuous backup target, or the data directory of a stopped kvd \
+     node";
 pub(super) const CHECK_ACCESS: &str = "check that this user can read the directory";
 
 pub(super) fn lock(dir: &Path) -> Result<Option<File>, BackupError> {

@@ -112,7 +112,10 @@ impl Backup {
             let newest = memory::allocated(summary.peak_live);
             shortage.needed = if keep(is_of_etcd) == Keep::Everything { whole } else { newest };
             if restore.is_some() && newest < shortage.needed {
-                advice = format!(". With --without-history, it needs {} MiB less", (whole - newest) >> 20);
+                advice = format!(
+                    ". With --without-history, the restore needs {} MiB less",
+                    (whole - newest) >> 20
+                );
             }
         }
         let source = io::Error::new(io::ErrorKind::OutOfMemory, format!("{shortage}{advice}"));
@@ -156,8 +159,8 @@ impl Backup {
         let (loaded, mut warnings) = read.map_err(|error| read_error(path, found, error))?;
         if is_of_etcd && !checks_hash {
             warnings.push(
-                "the hash was not checked, so corrupt values go undetected. A copy of member/snap/db can also lack the \
-                 last writes"
+                "the hash was not checked, so corrupt values go undetected. If this file is a copy of \
+                 member/snap/db, it may also lack the most recent writes"
                     .to_owned(),
             );
         }

@@ -77,7 +77,7 @@ pub enum BackupError {
     /// A newer release created the backup.
     #[error(
         "{}: the backup is intact, but has format {found}, and this binary reads only formats up to {newest}; \
-         nothing was changed: upgrade this binary",
+         nothing was changed. To read the backup, upgrade this binary",
         path.display()
     )]
     #[non_exhaustive]

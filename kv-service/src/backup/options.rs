@@ -49,8 +49,8 @@ impl RestoreOptions {
         }
         match self.initial_cluster.iter().find(|(listed, _)| listed == name) {
             Some((_, listed)) if listed != peer_address => Err(format!(
-                "--initial-cluster has the address {listed} for {name} (expected {peer_address}, from \
-                 --initial-advertise-peer-urls)"
+                "--initial-cluster has the address {listed} for {name}, but --initial-advertise-peer-urls has \
+                 {peer_address}: the addresses must match"
             )),
             None if !names.is_empty() => {
                 Err(format!("--initial-cluster has no member {name}: correct the list or --name"))
@@ -73,7 +73,7 @@ mod tests {
         };
         assert_eq!(check(&[("a", "a:1"), ("b", "b:1")], 7), Ok(()));
         assert!(check(&[("b", "a:1")], 0).unwrap_err().contains("no member a"));
-        assert!(check(&[("a", "a:2")], 0).unwrap_err().contains("expected a:1"));
+        assert!(check(&[("a", "a:2")], 0).unwrap_err().contains("--initial-advertise-peer-urls has a:1"));
         assert!(check(&[("a", "a:1"), ("b", "a:1")], 0).unwrap_err().contains("repeats"));
         assert!(check(&[], u64::MAX).unwrap_err().contains("--bump-revision"));
     }

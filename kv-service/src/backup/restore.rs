@@ -28,8 +28,8 @@ pub(super) const OLD_CLUSTER: &str =
 pub(super) const LONG_REVISION: u64 = 10_u64.pow(14);
 
 /// Omits `--mark-compacted`, which a restore requires but `kvd recover` does not.
-pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which Lua clients corrupt. \
-    For such clients, choose a smaller jump with --bump-revision, such as 1000000000";
+pub(crate) const LONG_REVISION_ADVICE: &str = "by default, the new revision has 16 digits, which Lua clients cannot format exactly. If you have Lua \
+     clients, choose a smaller revision jump, for example with --bump-revision 1000000000";
 
 /// The Raft term in which the restored cluster starts.
 const TERM: Term = Term(1);
@@ -100,12 +100,14 @@ pub fn restore_with(
     let Stats { keys, leases, revision, oldest_revision, applied_index, .. } = store.stats();
     if revision == saved_revision {
         text += &format!(
-            "warning: the revisions continue after {revision}. If clients have seen later ones, watches miss changes and \
-             fencing tokens repeat. In that case, restore into an empty directory with --bump-revision 1000000000 --mark-compacted\n"
+            "warning: new revisions continue from the backup's revision {revision}. If clients have already seen \
+             later revisions, watches will miss changes and fencing tokens will repeat. In that case, restore \
+             again into an empty directory with --bump-revision 1000000000 --mark-compacted\n"
         );
     } else if saved_revision < LONG_REVISION && revision >= LONG_REVISION {
         text += &format!(
-            "warning: {LONG_REVISION_ADVICE}, and --mark-compacted, in a new restore into an empty directory\n"
+            "warning: {LONG_REVISION_ADVICE} --mark-compacted. To apply these flags, restore again into an empty \
+             directory\n"
         );
     }
     let next = if options.initial_cluster.len() > 1 {
@@ -125,7 +127,7 @@ pub fn restore_with(
         if !keeps_revisions {
             return Ok(text + &restored.to_string());
         }
-        "It is the only member of a new cluster. Start it with the same name and addresses."
+        "This node is the only member of a new cluster. Start it with the same name and addresses."
     };
     text += &format!(
         "{} is restored in {}.\n\n  keys       {keys}\n  revisions  {oldest_revision} to {revision}\n  \

@@ -10,8 +10,8 @@ pub(crate) fn warning_of_clock(now_ms: u64, needed_ms: u64) -> Option<String> {
     let needed_ms = needed_ms.max(EARLIEST_MS);
     (now_ms + TOLERANCE_MS < needed_ms).then(|| {
         format!(
-            "this machine's clock shows {} (expected {} or later), so another restore or recovery of this data could \
-             reuse the same revisions",
+            "this machine's clock is behind: it shows {}, but should show {} or later. New revisions are derived \
+             from the clock, so another restore or recovery of this data could reuse the same revisions",
             Time(now_ms),
             Time(needed_ms)
         )
@@ -67,7 +67,7 @@ mod tests {
     fn a_clock_before_the_data_or_before_the_program_gets_a_warning() {
         let now_ms = EARLIEST_MS + 5000;
         assert_eq!(warning_of_clock(now_ms, now_ms), None);
-        assert!(warning_of_clock(now_ms, now_ms + 3000).unwrap().contains("expected 2026-01-01T00:00:08"));
+        assert!(warning_of_clock(now_ms, now_ms + 3000).unwrap().contains("should show 2026-01-01T00:00:08"));
         assert!(warning_of_clock(5000, 0).unwrap().contains("shows 1970-01-01T00:00:05"));
     }
 }

@@ -38,10 +38,10 @@ pub(crate) fn advice(dir: &Path) -> String {
     let root = layout::root(&data);
     let flag = if root == data { "--dir" } else { "--data-dir" };
     format!(
-        "If other members are healthy, replace this member or recover from one of them. Otherwise, restore a backup. If this \
-         is the last copy, salvage the data before the corruption to a new directory (in a container, on a second volume), \
-         and lose all later writes: \
-         kvd snapshot restore {} --salvage {flag} {}",
+        "If other members are healthy, replace this member or recover from one of them. Otherwise, restore a \
+         backup. If this is the last copy, you can salvage the data written before the corruption, but all later \
+         writes are lost. Salvage into a new directory (in a container, use a second volume): kvd snapshot \
+         restore {} --salvage {flag} {}",
         quoted(root),
         quoted(&root.with_added_extension("salvaged"))
     )
@@ -173,7 +173,7 @@ impl Salvaged {
             revision = revision.max(system_ms() * 1000);
             warnings.extend(warning_of_clock(system_ms(), 0));
             if highest_revision < LONG_REVISION && revision >= LONG_REVISION {
-                warnings.push(format!("{LONG_REVISION_ADVICE}, and --mark-compacted"));
+                warnings.push(format!("{LONG_REVISION_ADVICE} --mark-compacted"));
             }
         }
         let bump_revision = revision - report.kept_revision;
@@ -221,7 +221,8 @@ fn keep_newest_access(
         }
         Ok(_) => Ok(None),
         Err(error) if is_corruption(&error) => {
-            let advice = "check the users and roles, which reflect only the salvaged entries";
+            let advice = "the users and roles were rebuilt from the salvaged data only, so check that they are up to \
+                 date";
             problems.insert(0, format!("{}: {error}: {advice}", path.display()));
             Ok(None)
         }
@@ -294,8 +295,8 @@ impl fmt::Display for Report {
         if self.had_other_members {
             writeln!(
                 f,
-                "warning: the cluster had other members, which may still hold the lost writes, and newer writes too. All kept entries \
-                 are treated as committed"
+                "warning: the cluster had other members, which may still hold the lost writes as well as newer \
+                 writes. All salvaged log entries are treated as committed"
             )?;
         }
         Ok(())

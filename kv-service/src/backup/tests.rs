@@ -155,7 +155,7 @@ fn snapshots_of_etcd_convert_to_both_formats() {
         }
         let etcd = |password: &str| Conversion::ToEtcd { root_password: Some(Secret(password.to_owned())) };
         let error = convert(&backup, &file, &etcd(&"p".repeat(73))).err().unwrap();
-        assert!(error.to_string().contains("73 bytes (expected 1 to 72)"), "{error}");
+        assert!(error.to_string().contains("(73 bytes): it must be 1 to 72 bytes long"), "{error}");
         convert(&backup, &file, &etcd("new")).unwrap();
         let in_etcd = load(&changed_by_etcd(fs::read(&file).unwrap()), true).unwrap();
         assert!(bcrypt::verify(in_etcd.store.access().find(ROOT).unwrap().1.unwrap(), "new"));
@@ -176,7 +176,7 @@ fn a_restore_warns_of_revisions_that_repeat_or_are_long() {
         let instructions = restore_with(load(&bytes, true).unwrap(), &node, &options).unwrap();
         let text = format!("{instructions}");
         assert!(text.contains("no node of the old cluster"), "{text}");
-        [text.contains("fencing tokens repeat"), text.contains("16 digits")]
+        [text.contains("fencing tokens will repeat"), text.contains("16 digits")]
     };
     assert_eq!(
         [warnings(&["a"], 0), warnings(&[], 0), warnings(&["a"], 9)],

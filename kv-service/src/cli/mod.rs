@@ -165,7 +165,7 @@ fn inspect(command: &InspectCommand) -> Outcome {
     if inspect::is_in_use(dir)? {
         _ = writeln!(
             io::stderr(),
-            "note: a node is using {} now, so this output may lack the newest data",
+            "note: a running node is using {}, so this output may lack the newest data",
             printable(&dir.to_string_lossy())
         );
     }

@@ -52,7 +52,8 @@ pub(super) fn convert(source: &BackupSource, args: &ConvertArgs) -> Outcome {
         BackupFormat::Etcd if backup.needs_root_password() => {
             writeln!(
                 io::stderr(),
-                "\netcd cannot verify root's password hash, so root needs a new password. It applies only in etcd."
+                "\netcd cannot verify root's password hash, so root needs a new password. The new password \
+                 applies only in etcd."
             )?;
             Conversion::ToEtcd { root_password: Some(password::new(ROOT)?) }
         }
@@ -132,7 +133,11 @@ fn open_target(path: &Path) -> Result<Option<ContinuousBackup>, Box<dyn Error>> 
 
 fn require_target(path: &Path) -> Result<ContinuousBackup, Box<dyn Error>> {
     open_target(path)?.ok_or_else(|| {
-        format!("{} has no continuous backup (expected the value of --backup-to)", path.display()).into()
+        format!(
+            "{} has no continuous backup: specify the location that was passed to --backup-to",
+            path.display()
+        )
+        .into()
     })
 }
 

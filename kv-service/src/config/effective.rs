@@ -26,17 +26,17 @@ fn line(setting: &Arg, sources: &Sources, extra: &ExtraSettings, config: Option<
         // This flag confirms a one-time data loss, so do not suggest it for a config file.
         String::new()
     } else if let ("memory-limit", Some(Limit::OfSystem(bytes))) = (name, extra.memory) {
-        with_origin(format!("# {name} = {bytes}"), "the limit of the cgroup or of the machine")
+        with_origin(format!("# {name} = {bytes}"), "the cgroup's memory limit or the machine's memory")
     } else if let Some(values) = values::clean(innermost(&sources.matches), setting) {
         with_origin(format!("{name} = {}", toml(values)), &sources.origin(setting))
     } else if let Some(values) = config.and_then(|config| derived(name, config)) {
-        with_origin(format!("# {name} = {}", toml(values)), "follows from other settings")
+        with_origin(format!("# {name} = {}", toml(values)), "derived from other settings")
     } else if let Some(value) = implicit_default(name) {
         with_origin(format!("# {name} = {}", toml(vec![value])), "default")
     } else if name == "client-threads" {
         let threads = ThreadsConfig::resolve(extra);
         let origin = if threads.shares_consensus_thread {
-            "default, plus the consensus thread unless you set this"
+            "default; the consensus thread also serves clients unless this is set"
         } else {
             "default"
         };

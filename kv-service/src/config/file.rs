@@ -38,7 +38,7 @@ struct Entry {
 #[non_exhaustive]
 pub enum FileError {
     /// The operating system cannot read the file.
-    #[error("{}: cannot read the settings: {source} (expected a TOML file); correct --config", path.display())]
+    #[error("{}: cannot read the config file: {source}; check that --config points to a readable TOML file", path.display())]
     Read {
         /// The file.
         path: PathBuf,
@@ -110,7 +110,7 @@ impl fmt::Display for Suggestion<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(similar) => write!(f, ": did you mean {similar}?"),
-            None => f.write_str(": kvd config prints all settings"),
+            None => f.write_str(": run kvd config to list all settings"),
         }
     }
 }

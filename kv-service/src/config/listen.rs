@@ -252,7 +252,10 @@ impl NetworkConfig {
             tls.checks_caller_address = !self.listen.peer_any_address;
         } else if tls.identity.is_none() && self.listen.peer_self_signed {
             if tls.authority.is_some() {
-                return needs("--peer-ca", "--peer-cert, because no CA signs a self-signed certificate");
+                return needs(
+                    "--peer-ca",
+                    "--peer-cert, because a self-signed certificate cannot be verified against a CA",
+                );
             }
             tls.servers = Servers::Unverified;
         }
@@ -260,7 +263,7 @@ impl NetworkConfig {
         let urls = self.peer_listeners();
         let has_own_urls = !self.listen.listen_peer.is_empty();
         if self.listen.peer_tls_only && !urls.iter().all(Url::is_encrypted) {
-            return needs("--peer-tls-only", "--peer-cert, and only URLs with TLS in --listen-peer");
+            return needs("--peer-tls-only", "--peer-cert, and every URL in --listen-peer must use TLS");
         }
         let uses_tls = urls.iter().any(Url::is_encrypted) || self.advertised().peer.is_encrypted();
         Port { name: "peer", urls, has_own_urls, tls, uses_tls, callers }
@@ -316,8 +319,8 @@ impl Port {
             return needs(format!("TLS on the {name} port"), needed);
         }
         if self.is_restricted() && !(self.uses_tls && self.tls.authority.is_some()) {
-            let found = format!("a list of allowed names or revoked certificates for the {name} port");
-            return needs(found, format!("a URL with TLS, and a CA in --{name}-ca"));
+            let found = format!("a name allowlist or CRL for the {name} port");
+            return needs(found, format!("a listen URL that uses TLS and a CA certificate in --{name}-ca"));
         }
         Ok(self)
     }
@@ -344,7 +347,7 @@ fn check_advertised(port: &str, given: &[Url], stored: &Address) -> Result<(), L
     if given.is_empty() || given.iter().any(|url| url.address() == stored) {
         return Ok(());
     }
-    needs(format!("--{port}-urls"), format!("a URL with {stored}, the address of --advertise-{port}"))
+    needs(format!("--{port}-urls"), format!("a URL with the address {stored}, to match --advertise-{port}"))
 }
 
 /// Returns the URLs to advertise, with `stored` first. The default is `stored`, with the scheme of the matching listener

@@ -35,8 +35,8 @@ impl Location {
             || !parts.iter().chain([&name]).all(|part| is_plain(part) && ![".", ".."].contains(part))
         {
             return Err(
-                "has an invalid bucket or prefix (expected letters, digits, -, ., _ and =; the endpoint and credentials \
-                 belong in the AWS_… environment variables)"
+                "has an invalid bucket or prefix: use only letters, digits and the characters \"-._=\". Set the \
+                 endpoint and credentials in the AWS_… environment variables"
                     .to_owned(),
             );
         }

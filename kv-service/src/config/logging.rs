@@ -69,7 +69,7 @@ pub fn write_to(outputs: &[String]) -> Vec<String> {
                 Ok(file) => drop(writers.insert(path, Box::new(file))),
                 Err(error) => {
                     warnings.push(format!(
-                        "cannot open {path} for the log: {error}; using standard error instead"
+                        "cannot open the log file {path}: {error}; using standard error instead"
                     ));
                     writers.insert("stderr", Box::new(stderr()));
                 }

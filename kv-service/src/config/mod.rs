@@ -203,8 +203,8 @@ pub enum ConfigError {
     },
     /// There is no `--join` list, but other machines can reach this node.
     #[error(
-        "--join is missing (expected the peer addresses of all nodes that form the cluster): if this node forms it alone, \
-         use {}",
+        "--join is missing: list the peer addresses of all nodes that form the cluster. For a single-node \
+         cluster, use {}",
         shell_option("--join", .own.as_str())
     )]
     NoJoinList {
@@ -253,7 +253,9 @@ pub enum ConfigError {
         flag: &'static str,
     },
     /// The value of `--request-memory` is too small for the longest request.
-    #[error("--request-memory is {found} (expected at least {least} B, the longest request)")]
+    #[error(
+        "--request-memory is {found}, but must be at least {least} B to hold the largest allowed request"
+    )]
     RequestMemory {
         /// The value of `--request-memory`.
         found: ByteSize,

@@ -23,8 +23,8 @@ pub(super) fn warnings(settings: &ArgMatches, is_checked: impl Fn(&str) -> bool)
     let dir = written::<PathBuf>(settings, "dir").filter(|(_, dir)| dir.starts_with("~"));
     let dir = dir.map(|(_, dir)| {
         format!(
-            "--dir {} exists under a directory literally named ~ in the working directory, so the node uses that and \
-             not the home directory: stop the node, and move its data",
+            "--dir {} exists under a directory literally named ~ in the working directory, so the node keeps its \
+             data there instead of in the home directory. Stop the node and move its data",
             dir.display()
         )
     });

@@ -63,7 +63,11 @@ impl RollbackCommand {
         let count = words.iter().take_while(|word| !word.as_encoded_bytes().starts_with(b"-")).count();
         let (files, flags) = words.split_at(count);
         let step = match (self, files) {
-            (_, []) => return Err(usage_error("name the export files first, and etcd's flags after them")),
+            (_, []) => {
+                return Err(usage_error(
+                    "missing export file: list the export files first, followed by the etcd flags",
+                ));
+            }
             (Self::Export { .. }, [file]) => RollbackStep::Export(file.into()),
             (Self::Export { .. }, _) => {
                 return Err(usage_error(format!("got {count} output files (expected one)")));

@@ -65,7 +65,7 @@ fn a_setting_that_does_not_exist_is_refused_with_its_line_and_a_suggestion() {
         ("name = \"n1\"\n\nelection_timeout = \"1s\"", &["kvd.toml:3", "did you mean election-timeout?"][..]),
         ("hartbeat = \"1s\"", &["kvd.toml:1", "hartbeat", "did you mean heartbeat?"]),
         ("config = \"other.toml\"", &["kvd.toml:1", "no setting config"]),
-        ("zzz = 1", &["no setting zzz: kvd config prints all settings"]),
+        ("zzz = 1", &["no setting zzz: run kvd config to list all settings"]),
         ("name = \"n1\"\n[raft]\nheartbeat = \"1s\"", &["kvd.toml:2", "raft"]),
     ] {
         file_refused(text, words);

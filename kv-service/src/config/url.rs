@@ -97,7 +97,8 @@ impl Dials {
                 "a certificate on each member: first start all members with --peer-cert (etcd's --peer-cert-file)",
             ),
             (Self::Tls, false) => Some(
-                "TLS, because of --tls-ca or --peer-tls-only (etcd's --peer-client-cert-auth): use https",
+                "TLS, because --tls-ca or --peer-tls-only (etcd's --peer-client-cert-auth) is set: use an https \
+                 URL",
             ),
             _ => None,
         }

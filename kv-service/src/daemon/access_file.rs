@@ -15,7 +15,8 @@ pub(super) fn load(files: SideFiles, log: &Recovered) -> SharedAccess {
     // entries.
     if saved.take_if(|(index, _)| !may_have_applied(log, *index)).is_some() {
         tracing::warn!(
-            "removing {}, which is left over from an earlier log: the cluster's users and roles apply from now on",
+            "removing {}, which holds users and roles left over from an earlier Raft log: the cluster's users \
+             and roles apply from now on",
             files.path(SmallFile::Access).display()
         );
         files.remove(SmallFile::Access);

@@ -29,13 +29,14 @@ pub(crate) fn check_takeover(config: &NodeConfig) -> Result<Option<String>, Stri
     let dir = config.dir.display();
     match takeover::preview(&config.takeover()) {
         Ok(()) => Ok(Some(format!(
-            "{dir}: this member passes the checks for a takeover (skipping any that need credentials). Add --preflight to \
-             also check the WAL replay, and that the other members are reachable and have the same data"
+            "{dir}: this member passes the checks for a takeover of etcd's data. Checks that need credentials \
+             were skipped. Add --preflight to also test the WAL replay and verify that the other members are \
+             reachable and have the same data"
         ))),
         Err(Objection::NotReady(reason)) => Err(reason),
         Err(Objection::NotChecked(reason) | Objection::Outdated(reason)) => Ok(Some(format!(
-            "warning: {dir}: etcd's data cannot be checked now: {reason}. Add --preflight to check a consistent copy, \
-             and the other members"
+            "warning: {dir}: etcd's data cannot be checked now: {reason}. Add --preflight, which checks a \
+             consistent copy of the data and also checks the other members"
         ))),
     }
 }
@@ -134,7 +135,8 @@ pub(super) fn mark(dir: &Path) {
     if let Err(error) = layout::mark(dir) {
         tracing::warn!(
             %error,
-            "cannot write to {}, so etcd could start there with an empty store: check the disk, and restart the node",
+            "cannot mark {} as a kvd data directory, so etcd could start there with an empty store: check the \
+             disk and restart the node",
             dir.display()
         );
     }

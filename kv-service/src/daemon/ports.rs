@@ -116,8 +116,8 @@ fn warn_of_open_client_port(client: &Port) {
         && client.tls.authority.is_none()
     {
         tracing::warn!(
-            "the client port {} has no CA, so it accepts clients without a certificate. Unless authentication is \
-             enabled, set --client-ca (etcd's --trusted-ca-file)",
+            "the client port {} has no CA, so it accepts clients without a certificate. If authentication is not \
+             enabled, set --client-ca (etcd's --trusted-ca-file) to require client certificates",
             url.address()
         );
     }
@@ -134,8 +134,9 @@ fn warn_of_open_peer_port(peer: &Port, trusts_clients: bool) {
         if peer.has_own_urls && peer.tls.dial_identity.is_none() {
             // This is how kubeadm sets up etcd. Its clients have client-only certificates, which the peer port rejects.
             tracing::info!(
-                "clients and members share a CA, so the peer port accepts any server certificate from that CA and rejects \
-                 client-only ones; --peer-allowed-cn (etcd's --peer-cert-allowed-cn) restricts the port further"
+                "clients and members share a CA, so the peer port accepts any server certificate from that CA. \
+                 Client-only certificates are rejected. To restrict the port further, set --peer-allowed-cn \
+                 (etcd's --peer-cert-allowed-cn)"
             );
             return;
         }

@@ -69,7 +69,7 @@ pub enum RecoverError {
         reason: StoreError,
     },
     /// The revision cannot advance this far. Nothing was changed.
-    #[error("the revision would advance by {0}, but the maximum is 2^62; choose a smaller bump")]
+    #[error("cannot advance the revision by {0}: the maximum is 2^62; choose a smaller --bump-revision")]
     Bump(u64),
 }
 

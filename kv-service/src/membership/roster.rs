@@ -160,9 +160,12 @@ pub(crate) enum Denial {
     NotInSync,
     #[error("the cluster already has the maximum number of learners")]
     TooManyLearners,
-    #[error("too few voters have started")]
+    #[error("cannot add a voter: too few voters have started to form a quorum in the enlarged cluster")]
     TooFewStarted,
-    #[error("this needs cluster version {HAS_NOTES}: upgrade all members first, or use kvctl member")]
+    #[error(
+        "this membership change needs cluster version {HAS_NOTES}: upgrade all members first, or use kvctl \
+         member"
+    )]
     OldCluster,
     #[error("{0}")]
     Invalid(String),

@@ -103,7 +103,10 @@ impl Connector for Route {
             None => return PeerConnector.connect_resolved(address, resolved).await,
         };
         let unusable = || {
-            io::Error::other("the member needs TLS: fix this node's peer certificate, and restart this node")
+            io::Error::other(
+                "the member needs TLS, but this node has no usable peer certificate: fix the certificate and \
+                 restart this node",
+            )
         };
         TlsConnector::new(PeerConnector, self.schemes.tls.clone().ok_or_else(unusable)?)
             .connect_resolved(address, resolved)

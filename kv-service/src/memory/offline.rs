@@ -59,7 +59,8 @@ impl fmt::Display for Shortage {
         }
         write!(
             f,
-            ", but its container has {} MiB left; nothing was changed: raise the memory limit, or use another container",
+            ", but its container has {} MiB left; nothing was changed. Raise the memory limit, or run the \
+             command in another container",
             (self.left + self.reserve) / MIB
         )
     }

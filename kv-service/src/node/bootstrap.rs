@@ -81,7 +81,7 @@ pub(crate) async fn join_cluster<M: StateMachine>(newcomer: Newcomer, node: Node
             Decision::Wait(reason) => wait_logger.log(reason),
             Decision::Found(configuration) => found(&node, configuration).await,
             Decision::Run(_) | Decision::Join(_) | Decision::Refuse(_) => {
-                unreachable!("the node already runs")
+                unreachable!("the node is already running")
             }
         }
         tokio::select! {

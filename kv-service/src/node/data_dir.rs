@@ -120,7 +120,7 @@ impl DataDirectory {
         let is_new = !path.exists();
         let directory = Self::lock_on(StdFs, path)?;
         if is_new && let Err(error) = std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)) {
-            tracing::warn!(%error, "cannot protect {} from other users of this machine", path.display());
+            tracing::warn!(%error, "cannot restrict the permissions of {}; other users of this machine may be able to read it", path.display());
         }
         Ok(directory)
     }
@@ -336,8 +336,8 @@ impl Findings {
         if let Some(torn) = &self.log.torn_tail {
             let (file, pages) = (torn.path.display(), torn.pages);
             tracing::warn!(
-                "the log ends after entry {} in {file} at byte {}. The {pages} pages after it were never acknowledged, \
-                 or are corrupt: {}",
+                "the log ends after entry {} in {file} at byte {}. The following {pages} pages either hold \
+                 writes that were never acknowledged or are corrupt: {}",
                 torn.after,
                 torn.offset,
                 torn.fault
@@ -345,14 +345,15 @@ impl Findings {
         }
         if self.log.metadata_repaired {
             tracing::warn!(
-                "one of the two stored copies of the term and vote was incomplete; repaired it from the other copy"
+                "one of the two stored copies of the term and vote was incomplete and has been repaired from the \
+                 intact copy"
             );
         }
         if let Some(base) = self.lost_through {
             tracing::error!("the snapshot that covers entry {base} is corrupt or missing: {AWAIT_SNAPSHOT}");
         }
         if let Some(base) = self.log.reset_to {
-            tracing::info!(%base, "the log ends before the newest snapshot; reset the log to continue after the snapshot");
+            tracing::info!(%base, "the log ends before the newest snapshot, so the log was reset to continue after the snapshot");
         }
     }
 }

@@ -73,8 +73,8 @@ pub enum StartError {
     },
     /// The data directory belongs to another member.
     #[error(
-        "data directory {}: belongs to member {found} (node {id}), but this node was started as {expected}: use --name \
-         {found}, or the directory of {expected}",
+        "data directory {}: belongs to member {found} (node {id}), but this node was started as {expected}: use \
+         --name {found}, or specify the data directory of {expected}",
         dir.display()
     )]
     OtherMember {
@@ -171,10 +171,12 @@ pub enum StartError {
 fn listen_remedy(kind: io::ErrorKind, port: &str) -> String {
     match kind {
         _ if port == "metrics" => "choose another --listen-metrics".to_owned(),
-        io::ErrorKind::AddrInUse => format!("stop the process that uses it, or choose another --{port}"),
+        io::ErrorKind::AddrInUse => {
+            format!("stop the process that is using the port, or choose another --{port}")
+        }
         io::ErrorKind::AddrNotAvailable => format!(
-            "this machine does not have that address: set --{port} to a local address or to 0.0.0.0; if the node is \
-             reached through a different address, set that with --advertise-{port}"
+            "this machine does not have that address: set --{port} to a local address or to 0.0.0.0. If the node \
+             is reached through a different address, specify that address with --advertise-{port}"
         ),
         io::ErrorKind::PermissionDenied => format!(
             "this user may not listen on that port: choose a --{port} of at least 1024, or grant \
@@ -197,7 +199,7 @@ mod tests {
     #[test]
     fn the_remedy_depends_on_the_reason_why_the_port_is_unavailable() {
         for (kind, remedy) in [
-            (io::ErrorKind::AddrInUse, "stop the process that uses it"),
+            (io::ErrorKind::AddrInUse, "stop the process that is using the port"),
             (io::ErrorKind::AddrNotAvailable, "--advertise-peer"),
             (io::ErrorKind::PermissionDenied, "CAP_NET_BIND_SERVICE"),
             (io::ErrorKind::InvalidInput, "choose another --peer"),

@@ -103,16 +103,16 @@ impl NetworkFault {
     pub(crate) fn describe(self, members: Option<&Configuration>) -> String {
         match self {
             Self::SteppedDown => {
-                "this node stepped down because its connections for log entries kept failing, and has \
-                                  received no entry since: check this host's network and its MTU"
+                "this node stepped down as leader because its log replication connections kept failing, and it \
+                 has received no log entries since: check this host's network and its MTU"
                     .to_owned()
             }
             Self::ConnectionFails(peer) => {
                 let member = members.and_then(|members| members.member(peer));
                 let name = member.map_or_else(|| peer.to_string(), |member| member.name.clone());
                 format!(
-                    "heartbeats reach member {name}, but the connection for log entries fails: check the network \
-                     between the two hosts, and their MTU"
+                    "heartbeats reach member {name}, but the log replication connection is failing: check the \
+                     network between the two hosts and their MTU settings"
                 )
             }
         }

@@ -37,8 +37,8 @@ const ETCD_SNAPSHOTS: &str = "snap";
 const FIRST_ETCD_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
 const NESTED: &str = "kvd";
 
-const NOTICE: &str = "This directory has the data of kvd. This file keeps etcd from starting here with an empty store.\n\
-    To move the data to etcd, see \"Go back to etcd\" in the manual of kvd.\n";
+const NOTICE: &str = "This directory contains kvd data. This file keeps etcd from starting here with an empty store.\n\
+    To move the data to etcd, see \"Go back to etcd\" in the kvd manual.\n";
 
 pub(crate) fn usual_wal_dir(dir: &Path) -> PathBuf {
     dir.join(MEMBER).join(ETCD_LOG)
@@ -115,12 +115,12 @@ impl Contents {
                  choose another directory, or move the member subdirectory aside"
             }
             Self::Several => {
-                "contains kvd data, but its member subdirectory also holds etcd data or another node's data. If you \
-                 restored that data with etcdutl, move aside member/kvd and everything outside member. Otherwise, move \
-                 aside every directory in member except member/kvd"
+                "contains kvd data, but its member subdirectory also holds etcd data or another node's data. If \
+                 you restored a snapshot there with etcdutl, move aside member/kvd and everything outside \
+                 member/. Otherwise, move aside every directory in member/ except member/kvd"
             }
             Self::Member => {
-                "is a member subdirectory, which holds etcd data or kvd data: specify its parent directory"
+                "is the member subdirectory of an etcd or kvd data directory: specify its parent directory"
             }
         };
         Some(format!("{} {problem}", dir.display()))

@@ -14,9 +14,8 @@ const REPLACE: &str = "\
     and add it again with kvctl member replace NAME. If a majority is permanently lost, see kvd recover --help";
 
 /// The remedy for a running node that has lost its snapshot.
-pub(crate) const AWAIT_SNAPSHOT: &str = "\
-    the node serves no data until the leader has sent a new snapshot. If no other member exists or can lead, put back \
-    the snapshot file, or see kvd snapshot restore --help";
+pub(crate) const AWAIT_SNAPSHOT: &str = "the node serves no data until the leader has sent a new snapshot. If there is no other member that can \
+     become leader, put back the snapshot file, or see kvd snapshot restore --help";
 
 /// The remedy for a node of the old cluster after `kvd recover` has created a new cluster from another node.
 /// Error messages append this text to their description of the problem.
@@ -58,7 +57,7 @@ impl RemedyTexts {
         replace: REPLACE,
         rejoin: "move the data aside, start the node with --join-existing and with the recovered node in \
                  --join, and add it with kvctl member add",
-        add_again: "add it again with kvctl member add (its data directory may stay or be emptied)",
+        add_again: "add it again with kvctl member add (you can keep or empty its data directory)",
         update: "kvctl member add",
         create_at_once: "start this node once with --create-at-once",
     };
@@ -71,12 +70,14 @@ impl RemedyTexts {
         name: "--name",
         only_joins: "was started with --initial-cluster-state existing",
         add: "etcdctl member add",
-        add_new: "run etcdctl member add, and start this node again with the printed variables",
-        replace: "if a majority of the members is up, move the data aside, run etcdctl member remove and etcdctl member add, \
-                  and start this node with the printed variables. If a majority is permanently lost, see kvd recover --help",
-        rejoin: "run etcdctl member add against the recovered node, and start the node with the printed variables and \
-                 an empty data directory",
-        add_again: "run etcdctl member add, and start it with the printed variables and an empty data directory",
+        add_new: "run etcdctl member add, and restart the node with the printed environment variables",
+        replace: "if a majority of the members is up, move the data aside, run etcdctl member remove and etcdctl \
+             member add, and start this node with the printed environment variables. If a majority is permanently \
+             lost, see kvd recover --help",
+        rejoin: "run etcdctl member add against the recovered node, and start the rejoining node with the printed \
+             environment variables and an empty data directory",
+        add_again: "run etcdctl member add, and start the node with the printed environment variables and an empty data \
+             directory",
         update: "etcdctl member update",
         create_at_once: "start this node once with the environment variable KV_CREATE_AT_ONCE=true",
     };

@@ -36,7 +36,7 @@ pub struct Backup {
 #[non_exhaustive]
 pub enum BackupError {
     /// No leader has confirmed that this replica is up to date.
-    #[error("backup: {0}; check that a majority of the replicas is running")]
+    #[error("cannot take a backup: {0}; check that a majority of the replicas is running")]
     Unavailable(#[source] ReadError),
     /// The file cannot be written or read, or is corrupt. An earlier file at the path is unchanged.
     #[error("backup {}: {source}", path.display())]
@@ -70,7 +70,8 @@ impl<M: StateMachine> Replica<M> {
         if let Some(problem) = self.wrong_state() {
             if path.as_ref().exists() {
                 return Err(BackupError::Refused(format!(
-                    "refusing to overwrite the existing backup; choose a new path, because {problem}"
+                    "refusing to overwrite the existing backup with state that may be incorrect; choose a new \
+                     path. Cause: {problem}"
                 )));
             }
             tracing::warn!("this backup may contain incorrect state, so keep the earlier backups: {problem}");
@@ -112,14 +113,15 @@ pub async fn restore_backup(
     let address = options.address.to_string();
     if let Some(first) = options.replicas.first().filter(|first| **first != address) {
         return Err(BackupError::Refused(format!(
-            "restore only the first listed replica, {first}. Start this replica with an empty directory, and call \
-             add_member on the restored replica"
+            "cannot restore this replica: restore only the first listed replica, {first}. Start this replica \
+             with an empty directory, and call add_member on the restored replica"
         )));
     }
     let running = recovery::running(options.replicas.iter(), extra).await.map_err(BackupError::Refused)?;
     if let Some((address, _)) = running.iter().find(|(_, other)| other.cluster_id.is_some()) {
         return Err(BackupError::Refused(format!(
-            "the replica at {address} belongs to a cluster: stop it, and move its directory away"
+            "cannot restore while the replica at {address} belongs to a cluster: stop that replica and move its \
+             data directory aside"
         )));
     }
     let path = path.as_ref().to_owned();

@@ -227,7 +227,8 @@ impl<M: StateMachine> Comparison<M> {
         if round.has_other_byte_orders() {
             self.byte_order_warning.call_once(|| {
                 tracing::warn!(
-                    "the replicas' states differ only in the order within a byte string. {BYTE_ORDER_ADVICE}"
+                    "the replicas' states differ only in the order of the bytes within a byte string. \
+                     {BYTE_ORDER_ADVICE}"
                 );
             });
         }

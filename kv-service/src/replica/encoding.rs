@@ -36,8 +36,8 @@ pub(super) enum Unencodable {
     OtherVariant,
 }
 
-pub(super) const SKIPPED_VARIANT: &str = "an enum variant decodes as a different variant, because #[serde(skip)] makes serde number the variants after it \
-     differently when writing and reading: move the skipped variant to the end";
+pub(super) const SKIPPED_VARIANT: &str = "an enum variant decodes as a different variant: variants that follow a #[serde(skip)] variant have \
+     different indexes when serialized and deserialized. Move the skipped variant to the end of the enum";
 
 /// Encodes a value and checks that it decodes to the same enum variants, allowing for a `Deserialize` that normalises
 /// values. An undecodable entry in the log would stop all replicas permanently.
@@ -118,7 +118,10 @@ impl<'a> Stored<'a> {
             (_, 0) | (End::Tag, TAG_BYTES) => {}
             (End::Trailer(_), left) => return Err(format!("{left} of its {length} bytes are left over")),
             (End::Tag, left @ ..TAG_BYTES) => {
-                return Err(format!("the type reads {} bytes beyond its end", TAG_BYTES - left));
+                return Err(format!(
+                    "decoding reads {} bytes beyond the end of the stored value",
+                    TAG_BYTES - left
+                ));
             }
             (End::Tag, left) => warn_of_remainder(left as u64),
         }

@@ -96,8 +96,8 @@ fn of_replica(status: &NodeStatus, is_applying_stuck: bool) -> Option<Problem> {
         )
     } else if !raft.may_vote {
         ProblemKind::CorruptStorage.with(
-            "this replica lost log entries and can no longer vote: start it with an empty directory, and call \
-             replace_member",
+            "this replica lost log entries and can no longer vote: restart it with an empty data directory, and \
+             call replace_member",
         )
     } else if let Some(index) = raft.first_hole {
         ProblemKind::CorruptStorage.with(format!(
@@ -144,8 +144,8 @@ fn uncommitted(status: &NodeStatus, members: &Configuration) -> String {
     let names: Vec<_> =
         lacking.filter_map(|(id, _)| members.member(id)).map(|member| &*member.name).collect();
     format!(
-        "commands cannot commit, because entry {} is not stored at {}: check those members for full or stalled disks, \
-         and see their `problem()`",
+        "commands cannot commit, because log entry {} is not stored on {}: check those members for full or \
+         stalled disks, and see what `problem()` reports on them",
         raft.commit_index.next(),
         names.join(", ")
     )
@@ -192,7 +192,9 @@ impl<M: StateMachine> Replica<M> {
         };
         let Some(own) = members.member(self.local.node_id) else {
             return Some(
-                ProblemKind::NotMember.with("the replica is not a member: call add_member on a member"),
+                ProblemKind::NotMember.with(
+                    "the replica is not a member of the cluster: call add_member on an existing member",
+                ),
             );
         };
         if seen.leader.is_some() {
@@ -200,15 +202,15 @@ impl<M: StateMachine> Replica<M> {
         }
         if own.peer_address != self.local.peer_address {
             return Some(ProblemKind::NoLeader.with(format!(
-                "no leader, and the directory belongs to the member at {}: use that address, or list the current \
-                 addresses of the other replicas",
+                "no leader, and this replica's address has changed: its data directory belongs to the member at \
+                 {}. Use that address, or list the current addresses of the other replicas",
                 own.peer_address
             )));
         }
         let addresses: Vec<_> = members.members().iter().map(|member| &*member.peer_address).collect();
         let mut text = format!(
-            "no leader: a majority of {} must be running and able to reach each other, and this replica must still be \
-             a member",
+            "no leader: a majority of the members ({}) must be running and able to reach each other, and this \
+             replica must still be a member",
             addresses.join(", ")
         );
         let peers = self.proposer.forwarder.calls.peers();
@@ -216,7 +218,7 @@ impl<M: StateMachine> Replica<M> {
             members.members().iter().filter(|member| member.id != own.id && !peers.is_connected(member.id));
         let absent: Vec<_> = absent.map(|member| &*member.name).collect();
         if !absent.is_empty() {
-            text += &format!(". It has no connection to {}", absent.join(", "));
+            text += &format!(". This replica has no connection to {}", absent.join(", "));
         }
         Some(ProblemKind::NoLeader.with(text))
     }
@@ -255,7 +257,7 @@ impl<M: StateMachine> Replica<M> {
             }
             if Instant::now() >= deadline {
                 return Err(CompareError::Incomplete(format!(
-                    "timed out waiting for the digest of {}",
+                    "timed out waiting for the state digest from {}",
                     missing.join(", ")
                 )));
             }

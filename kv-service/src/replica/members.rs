@@ -26,7 +26,7 @@ const OLD_LEADER: &str = "the leader runs an older binary; upgrade it first";
 #[non_exhaustive]
 pub enum MemberError {
     /// This replica could not read the current membership. Nothing was changed.
-    #[error("members: {0}; check that a majority of the replicas is running")]
+    #[error("cannot read the member list: {0}; check that a majority of the replicas is running")]
     Unavailable(#[source] ReadError),
     /// The change was rejected and had no effect. The message gives the cause and the fix.
     #[error("members: nothing has changed: {0}")]
@@ -36,7 +36,8 @@ pub enum MemberError {
     Unknown,
     /// The named member was added, and becomes a voter automatically once it catches up.
     #[error(
-        "members: {0} was added, but has not caught up yet; it becomes a voter automatically once it has"
+        "members: {0} was added, but has not caught up yet; it will become a voter automatically when it catches \
+         up"
     )]
     CatchingUp(String),
 }
@@ -119,12 +120,15 @@ impl<M: StateMachine> Replica<M> {
         let (id, name) = (new.id, new.name.clone());
         if members.member_named(&name).is_some_and(|member| member.id != id && Some(member.id) != old) {
             let reason = format!(
-                "{name} is the name of another member; if it has lost its directory, use replace_member"
+                "{name} is the name of another member; if that member has lost its data directory, use \
+                 replace_member"
             );
             return Err(MemberError::Refused(reason));
         }
         if goal == MemberRole::Learner && now.quorum().contains(id) {
-            return Err(MemberError::Refused(format!("{name} is a voter; remove it first")));
+            return Err(MemberError::Refused(format!(
+                "cannot add a learner: {name} is a voter; remove it first"
+            )));
         }
         self.change(Change { remove: old.filter(|old| *old != id), add: Some(new) }, goal).await?;
         if goal == MemberRole::Learner {
@@ -178,7 +182,7 @@ impl<M: StateMachine> Replica<M> {
                 Err(_) if Instant::now() < deadline => self.proposer.pause().await,
                 Err(why) => {
                     return Err(MemberError::Refused(format!(
-                        "no replica answers at {address} ({why}); start it"
+                        "no replica answers at {address} ({why}); start the new replica first"
                     )));
                 }
             }

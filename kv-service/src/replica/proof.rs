@@ -54,7 +54,8 @@ impl ReplayCheck {
         let agreed = files.load::<Agreed>(SmallFile::Digest);
         if agreed.is_some_and(|agreed| agreed.fingerprint.is_text_sensitive() && !agreed.replay_differs) {
             tracing::info!(
-                "replay check skipped, because the stored digest predates a switch between text and bytes"
+                "replay check skipped, because a type changed between string and bytes after the state digest \
+                 was stored"
             );
             files.remove(SmallFile::Digest);
         }
@@ -83,7 +84,8 @@ impl ReplayCheck {
         if let Some((stored, replayed)) = stored.zip(replayed) {
             if stored.fingerprint.differs_only_in_byte_order(replayed) {
                 tracing::warn!(
-                    "the order within a byte string of the state changed across the restart. {BYTE_ORDER_ADVICE}"
+                    "the bytes within a byte string in the state are in a different order after the restart. \
+                     {BYTE_ORDER_ADVICE}"
                 );
             }
             self.replace(Agreed { replay_differs: stored.fingerprint.differs_from(replayed), ..stored })
@@ -127,9 +129,10 @@ impl ReplayCheck {
     pub(super) fn problem(&self) -> Option<String> {
         let agreed = lock(&self.agreed).filter(|agreed| agreed.replay_differs)?;
         Some(format!(
-            "replaying the log through entry {} did not reproduce the state that the members had agreed on: `apply`, \
-             the initial state or the digest has changed without a version check, or is not deterministic. Roll back \
-             to the previous binary, or fix this one. To accept the new state, remove {} while the replica is stopped",
+            "replaying the log up to entry {} did not reproduce the state that the members had agreed on: \
+             `apply`, the initial state or the digest has changed without a version check, or is not \
+             deterministic. Roll back to the previous binary, or fix this binary. To accept the new state, remove \
+             {} while the replica is stopped",
             agreed.question.at,
             self.file.path().display()
         ))

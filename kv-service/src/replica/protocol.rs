@@ -100,7 +100,7 @@ pub struct Difference {
 }
 
 impl Difference {
-    /// Formats the groups as "a, b; another at c", to follow the words "one at" in a message.
+    /// Formats the groups as "a, b; another at c", to follow the words "one state at" in a message.
     pub(super) fn places(&self) -> String {
         let groups: Vec<_> = self.groups.iter().map(|names| names.join(", ")).collect();
         groups.join("; another at ")
@@ -111,8 +111,9 @@ impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "the replicas have different states after entry {} (one at {}): `apply` is not deterministic, or has \
-             changed without a version check. For the repair, see \"Different states\" in docs/library.md",
+            "the replicas have different states after entry {} (one state at {}): `apply` is not deterministic, \
+             or has changed without a version check. To repair the replicas, see \"Different states\" in \
+             docs/library.md",
             self.index,
             self.places()
         )

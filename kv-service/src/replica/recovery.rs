@@ -78,7 +78,8 @@ impl Survivor {
             && directory.is_superseded(old)?
         {
             return Err(RecoverError::Refused(format!(
-                "another member was already recovered. If its cluster is lost too, remove {dir}/{}",
+                "another member was already recovered as a new cluster. If that cluster is lost too, remove \
+                 {dir}/{}",
                 superseded_file(old)
             )));
         }
@@ -86,8 +87,8 @@ impl Survivor {
         for (address, other) in running(addresses, extra).await.map_err(RecoverError::Refused)? {
             if old_cluster.is_some_and(|old| other.statements.contains(&Statement::Ancestor(old))) {
                 return Err(RecoverError::Refused(format!(
-                    "the replica at {address} was already recovered: move this directory aside, and add this replica \
-                     to that cluster"
+                    "the replica at {address} was already recovered as a new cluster: move this replica's data \
+                     directory aside, and add this replica to that cluster"
                 )));
             }
             if other.cluster_id.is_some() && other.cluster_id == *old_cluster {
@@ -163,8 +164,8 @@ pub(super) async fn running(
             Ok(other) => found.push((address, other)),
             Err(error) => {
                 return Err(format!(
-                    "cannot identify the process listening at {address} ({error}); stop it, or pass the TLS \
-                     certificates"
+                    "cannot identify the process listening at {address} ({error}). Stop that process or, if it \
+                     is a replica that uses TLS, pass the TLS certificates"
                 ));
             }
         }
@@ -186,8 +187,9 @@ pub(super) async fn watch_for_split_brain(connector: Arc<dyn Connector>, local: 
                 other.cluster_id != own.cluster_id && other.statements.iter().any(is_ancestor)
             }) {
                 found = Some(format!(
-                    "the replica at {address} was recovered too, so two clusters accept commands: stop one of them, move \
-                     its directory aside, and add it to the other"
+                    "the replica at {address} was recovered too, so two clusters accept commands (split brain). \
+                     Stop one of the two recovered replicas, move its data directory aside, and add that replica \
+                     to the remaining cluster"
                 ));
             }
         }

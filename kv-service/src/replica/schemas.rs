@@ -170,7 +170,11 @@ impl Schemas {
         let Some(own) = self.own(state, version) else { return Ok(()) };
         let changes = written.changes(&own);
         if let Some(misread) = changes.misread() {
-            let remedy = if version == self.newest { CONVERT } else { "use its types in `old_version`" };
+            let remedy = if version == self.newest {
+                CONVERT
+            } else {
+                "use that version's original types in `old_version`"
+            };
             return Err(format!(
                 "this binary would misread the data of version {version}: {misread}. Roll back to the previous \
                  binary, or {remedy}. After a restore, check that the backup belongs to this application. If no stored \
@@ -405,9 +409,9 @@ fn conflict(state: &State, version: u32) -> Option<String> {
     let DifferingMember { name, misread, .. } =
         state.others.iter().find(|other| other.version == version && other.misread.is_some())?;
     Some(format!(
-        "the binary on {name} uses different types for version {version} than this replica, so they misread each other's \
-         data (on that member, {}). Run the same binary on both. If data was written with the earlier types, \
-         {CONVERT}",
+        "the binary on {name} uses different types for version {version} than this replica, so the two replicas \
+         misread each other's data (on that member, {}). Run the same binary on both. If data was written with \
+         the earlier types, {CONVERT}",
         misread.as_ref()?
     ))
 }

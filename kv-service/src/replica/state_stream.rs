@@ -130,7 +130,10 @@ impl<'a> StateReader<'a> {
             if used < length {
                 return Err(format!("{} of its {length} bytes are left over", length - used));
             } else if used > length {
-                return Err(format!("the type reads {} bytes beyond its end", used - length));
+                return Err(format!(
+                    "decoding reads {} bytes beyond the end of the stored value",
+                    used - length
+                ));
             }
         } else if used < self.position() {
             warn_of_remainder(self.position() - used);
@@ -217,8 +220,14 @@ mod tests {
             assert_eq!(written(&(5_u8, 6_u8), version), bytes);
             assert_eq!(read(&bytes), Ok((version, (5_u8, 6_u8))));
             assert_eq!(read::<u8>(&bytes).unwrap_err(), "1 of its 2 bytes are left over");
-            assert_eq!(read::<[u8; 3]>(&bytes).unwrap_err(), "the type reads 1 bytes beyond its end");
-            assert_eq!(read::<[u8; 18]>(&bytes).unwrap_err(), "the type reads 16 bytes beyond its end");
+            assert_eq!(
+                read::<[u8; 3]>(&bytes).unwrap_err(),
+                "decoding reads 1 bytes beyond the end of the stored value"
+            );
+            assert_eq!(
+                read::<[u8; 18]>(&bytes).unwrap_err(),
+                "decoding reads 16 bytes beyond the end of the stored value"
+            );
         }
     }
 

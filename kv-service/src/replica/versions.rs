@@ -122,8 +122,9 @@ enum Obstacle {
 
 fn differing(difference: &Difference) -> String {
     format!(
-        "the replicas would have different states after entry {} (one at {}): commands of the old version change a \
-         new field. Change it only if `apply_at` gets the new version. You can still roll back to the old binary",
+        "the replicas would have different states after entry {} (one state at {}). \
+         Commands of the old version change a new field. Change that field only when \
+         `apply_at` is called with the new version. You can still roll back to the old binary",
         difference.index,
         difference.places()
     )
@@ -343,8 +344,8 @@ impl<M: StateMachine> Versions<M> {
             return None;
         }
         Some(format!(
-            "a new command was refused, because {member} keeps the cluster at version {version}: run the new binary \
-             there without `hold_version`, and check its `problem()`"
+            "a new command was refused because {member} keeps the cluster at version {version}. Run the new \
+             binary on that member without `hold_version`, and check what `problem()` reports there"
         ))
     }
 

@@ -27,7 +27,10 @@ impl Directories {
     /// either kvd or etcd.
     pub(super) fn lock(settings: &RollbackConfig) -> Outcome<Self> {
         let mut directories = Self::locate(settings).map_err(|error| {
-            format!("{}: {error}; check --data-dir or ETCD_DATA_DIR, and run as root", settings.dir.display())
+            format!(
+                "cannot access {}: {error}. Check --data-dir or ETCD_DATA_DIR, and run the command as root",
+                settings.dir.display()
+            )
         })?;
         directories.lock_directory()?;
         directories.lock_files()?;

@@ -77,8 +77,12 @@ fn read(mut input: impl BufRead + Seek) -> io::Result<(Header, u64)> {
     let first = read_line(&mut input)?;
     match first.strip_prefix(MAGIC.as_bytes()) {
         Some(version) if version == VERSION.as_bytes() => {}
-        Some([.., b'\n']) => return refuse("the export has a newer format: use the kvd that wrote it"),
-        _ => return refuse("not an export: create one with kvd rollback export"),
+        Some([.., b'\n']) => {
+            return refuse(
+                "the export has a newer format than this binary supports: use the kvd version that wrote the export",
+            );
+        }
+        _ => return refuse("the file is not an export: create one with kvd rollback export"),
     }
     let json = read_line(&mut input)?;
     if read_line(&mut input)? != checksum_line(&json).as_bytes() {

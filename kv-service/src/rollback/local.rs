@@ -39,8 +39,8 @@ pub(super) fn examine(
 
 fn no_data(dir: &Path) -> String {
     format!(
-        "{} contains no member data: check --data-dir. If the data is lost, roll back the other members, and replace \
-         this one under etcd",
+        "{} contains no member data: check --data-dir. If the data is lost, roll back the other members, then \
+         replace this member once etcd is running",
         dir.display()
     )
 }
@@ -76,8 +76,8 @@ fn examine_kvd(directories: &Directories, settings: &RollbackConfig) -> Outcome<
         aside.join(ETCD_DATABASE).exists() && !Fence::of(&aside.join(ETCD_LOG)).has_segments();
     if had_separate_wal && settings.wal_dir.is_none() {
         return Err(format!(
-            "etcd had a separate WAL directory on this member: pass its --wal-dir, or --wal-dir {} if etcd will run \
-             without that flag",
+            "etcd had a separate WAL directory on this member: pass the same --wal-dir that etcd used. If etcd \
+             will now run without that flag, pass --wal-dir {}",
             directories.wal().display()
         )
         .into());
@@ -188,10 +188,13 @@ pub(super) fn check_exportable(directories: &Directories, position: &Position) -
             SmallFile::Diverged.name().to_owned(),
             "its data differs from the majority's: use the other members' exports",
         ),
-        (superseded_file(cluster), "its cluster was recovered without it: roll back the recovered cluster"),
+        (
+            superseded_file(cluster),
+            "the cluster was recovered without this member: roll back the recovered cluster instead",
+        ),
         (
             format!("{}{cluster}", SmallFile::Recovered.name()),
-            "its recovery is incomplete: start the node once",
+            "its recovery is incomplete: start the node once to finish the recovery",
         ),
     ] {
         if layout::data(&directories.data).join(file).exists() {

@@ -43,8 +43,8 @@ pub(crate) fn export(
         && Export::open(path).is_ok_and(|earlier| earlier.header.position == receipt.replaced)
     {
         return Err(format!(
-            "this member has already been rolled back, and other members may still need its export {}: to export \
-             after a new migration, delete that file first",
+            "this member has already been rolled back, and other members may still need its export {}. If you \
+             have migrated again and need a new export, delete that file first",
             path.display()
         )
         .into());
@@ -138,7 +138,7 @@ fn describe(target: &Target<'_>) -> Vec<String> {
     ];
     for member in state.log.members.iter().filter(|member| !member.is_voter) {
         lines.push(format!(
-            "{} is not a voter, and is left out: add it with etcdctl member add.",
+            "{} is not a voter, so it is left out of the etcd cluster: add it with etcdctl member add.",
             member.name
         ));
     }

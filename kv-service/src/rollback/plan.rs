@@ -71,26 +71,30 @@ pub(super) enum Refusal {
     )]
     NoMajority { found: usize, voters: usize, missing: String },
     #[error(
-        "none of the exported nodes has joined a kvd cluster, and some are missing etcd's original files: add the other \
-         members' exports, or start kvd on all members once, and export again"
+        "cannot roll back: none of the exported nodes has joined a kvd cluster, and some are missing etcd's \
+         original files. Add the other members' exports. Alternatively, start kvd once on all members and export \
+         again"
     )]
     NoCluster,
     #[error(
-        "{0} has run since the exports were made, or has a newer log: export again on all members, and install those \
-         files everywhere. If etcd is already serving, replace this member with etcdctl member remove and member add"
+        "{0} has run since the exports were made, or its log is newer than the exports. Export again on all \
+         members, and install the new exports everywhere. If etcd is already serving, replace this member \
+         instead, with etcdctl member remove and member add"
     )]
     Newer(String),
     #[error(
-        "{0} is not a voter: roll back the others, then add it with etcdctl member add and empty directories"
+        "{0} is not a voter, so it cannot be rolled back. Roll back the other members, then add this member with \
+         etcdctl member add and start it with empty data and WAL directories"
     )]
     NotVoter(String),
     #[error(
-        "this member has etcd data that may be newer than the exports, so it is not replaced. If the other members have a \
-         different state, replace this member with etcdctl member remove and member add"
+        "refusing to overwrite this member's etcd data, which may be newer than the exports. If the other \
+         members have a different state, replace this member with etcdctl member remove and member add"
     )]
     UsedByEtcd,
     #[error(
-        "the WAL directory is older than etcd's database: check --wal-dir, or repeat the earlier installation"
+        "the WAL directory is older than etcd's database: check --wal-dir, or repeat the earlier kvd rollback \
+         install"
     )]
     OutdatedWal,
 }

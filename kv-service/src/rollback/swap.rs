@@ -83,7 +83,7 @@ fn attempt(directories: &Directories, steps: impl FnOnce(&Path) -> io::Result<()
 
 fn failure(directories: &Directories, error: &io::Error) -> String {
     format!(
-        "cannot install into {} and {}: {error}. No data is lost: correct that, and run the command again",
+        "cannot install into {} and {}: {error}. No data is lost. Fix the error and run the command again",
         directories.data.display(),
         directories.wal().display()
     )

@@ -12,13 +12,14 @@ use raft_net::preamble::PreambleError;
 #[non_exhaustive]
 pub(crate) enum ConnectionError {
     #[error(
-        "the stream starts with \"{}\" (expected \"{}\", the client protocol, or HTTP): check the port in the address",
+        "unknown protocol: the stream starts with \"{}\", which is neither the native client protocol (\"{}\") \
+         nor HTTP. Check that the client connects to the right port",
         .found.escape_ascii(), PREAMBLE.escape_ascii()
     )]
     OtherProtocol { found: [u8; PREAMBLE.len()] },
     #[error(transparent)]
     OtherVersion(#[from] PreambleError),
-    #[error("the client sent no hello within {0:?}")]
+    #[error("the client sent no handshake within {0:?}")]
     NoHello(Duration),
     #[error("the client disconnected during the handshake")]
     Left,
@@ -30,7 +31,8 @@ pub(crate) enum ConnectionError {
     Stalled(Duration),
     /// The client sends its request so slowly that it would hold its reserved memory for too long.
     #[error(
-        "a request did not arrive within {0:?} of its first bytes: the client or its network is too slow"
+        "a request was still incomplete {0:?} after its first bytes arrived: the client or its network is too \
+         slow"
     )]
     TooSlow(Duration),
     /// The head of a frame is not a valid message.
@@ -40,14 +42,14 @@ pub(crate) enum ConnectionError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// The response is too long for a frame.
-    #[error("a reply cannot be sent: {0}")]
+    #[error("cannot send a response: {0}")]
     Answer(#[from] TooLong),
     /// A response was too long for a frame, so the client would never receive it.
-    #[error("a reply exceeded the limits of the protocol")]
+    #[error("a response exceeded the protocol's size limit")]
     Unanswerable,
     #[error(
-        "evicted to free memory: fix the client if it leaves responses unread, requests incomplete or many streams \
-         open; otherwise raise --request-memory, or give the node more memory"
+        "the connection was evicted to free memory. If the client leaves responses unread, requests incomplete \
+         or many streams open, fix the client. Otherwise raise --request-memory or give the node more memory"
     )]
     Evicted,
     #[error("watch rejected: the node has no memory for more client connections")]

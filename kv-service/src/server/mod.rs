@@ -184,7 +184,8 @@ impl Server {
             self.warned_at = Some(Instant::now());
             tracing::warn!(
                 open,
-                "refusing new connections for lack of memory: close some, or give the node more memory"
+                "refusing new connections for lack of memory: close some client connections, or give the node \
+                 more memory"
             );
         }
         Capacity::NoMemory

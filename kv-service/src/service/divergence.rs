@@ -86,9 +86,9 @@ impl Service {
     pub(super) fn own_divergence(&self) -> Option<String> {
         let index = self.divergence.findings().own?;
         Some(format!(
-            "this node and the majority have different data after entry {index}, so it serves no keys (alarm CORRUPT). \
-             Its data is kept, and may contain writes that the others lack. To replace the node, stop it, keep a copy \
-             of its data directory, and then: {}",
+            "this node and the majority have different data after entry {index}, so it serves no keys (alarm \
+             CORRUPT). This node's data is kept, and may contain writes that the other members lack. To replace \
+             the node, first stop it and keep a copy of its data directory. Then, {}",
             self.parts.profile.words().replace
         ))
     }

@@ -115,9 +115,10 @@ impl Service {
         let own =
             self.cluster_id().filter(|own| *own != cluster_id && at.elapsed() < FOREIGN_CALLER_TIMEOUT)?;
         Some(format!(
-            "this node serves cluster {own}, but {caller} of cluster {cluster_id} expects its member {expected} at \
-             this address. If this node was that member and has lost its data directory, its clients now use a second \
-             cluster: stop it, and {}. Otherwise, stop the other cluster, or correct its member list",
+            "this node serves cluster {own}, but {caller} of cluster {cluster_id} expects its member {expected} \
+             at this address. If this node was that member and has lost its data directory, its clients now use a \
+             second cluster. In that case, stop this node and replace the member: {}. If this node was never that \
+             member, stop the other cluster or correct its member list",
             self.parts.profile.words().replace
         ))
     }
@@ -131,11 +132,12 @@ impl Service {
             let known = members.as_ref().and_then(|members| members.member(member));
             let name = known.map_or_else(|| member.to_string(), |known| known.name.clone());
             format!(
-                "the node at {address} is refused, because it connected with a copy of the data directory of member \
-                 {name} at {original}: stop the copy, and this warning clears a minute later. To move the member \
-                 there, shut down both cleanly, and replace the copy with the member's data directory. If the copy is \
-                 up to date, stop the old process instead, and run {} with that address. Without a leader, stop this \
-                 node, remove {}, and start it again",
+                "the node at {address} is refused, because it connected with a copy of the data directory of \
+                 member {name} at {original}: stop the copy. This warning clears a minute later. To move the \
+                 member to the new address, shut down both processes cleanly and replace the copy with the \
+                 member's data directory. If the copy is already up to date, stop the original process instead \
+                 and run {} with the new address. If the cluster has no leader, stop the node that reports this \
+                 warning, remove {}, and start that node again",
                 self.parts.profile.words().update,
                 self.parts.files.path(SmallFile::Addresses).display()
             )
@@ -158,8 +160,8 @@ impl Service {
         let now = SystemTime::now();
         let describe = |Expiry { path, subject, at, .. }| {
             format!(
-                "the certificate {subject:?} in {} {} at {}, after which new connections that depend on it fail: renew \
-                 it, and replace the file. No restart is needed",
+                "the certificate {subject:?} in {} {} at {}. New connections that depend on an expired \
+                 certificate fail, so renew it and replace the file. No restart is needed",
                 path.display(),
                 if at < now { "has expired" } else { "expires" },
                 format_rfc3339_seconds(at)

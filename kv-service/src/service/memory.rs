@@ -99,8 +99,8 @@ impl Service {
         if !memory.refuses_writes() {
             return None;
         }
-        let mut text = "the keys fill the memory on this leader or on a majority of members, so the cluster refuses writes that make \
-            the store larger: delete keys, or give the members more memory"
+        let mut text = "the keys fill the memory on this leader or on a majority of members, so the cluster refuses writes \
+             that make the store larger: delete keys, or give the members more memory"
             .to_owned();
         let competitors = memory.competitors().join(" and ");
         if !competitors.is_empty() {

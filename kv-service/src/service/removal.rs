@@ -32,7 +32,8 @@ use crate::store::Store;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 enum Removal {
     #[error(
-        "this node is not a member of its cluster: its newest configuration does not list it, and no leader is contacting it"
+        "this node is not a member of its cluster: it is missing from the newest member list that it has, and no \
+         leader is contacting it"
     )]
     Unlisted,
     #[error(
@@ -74,7 +75,7 @@ pub(crate) async fn run(
             let remedy = profile.words().add_again;
             let text = found
                 .as_ref()
-                .map(|why| format!("{why}. It does not vote or answer reads. Stop it, or {remedy}"));
+                .map(|why| format!("{why}. This node does not vote or serve reads. Stop it, or {remedy}"));
             match &text {
                 // The start script of Bitnami's image waits for the words in parentheses.
                 Some(text) if profile.is_like_etcd && matches!(found, Some(Removal::Reported { .. })) => {

@@ -38,7 +38,8 @@ pub(crate) async fn run(service: Arc<Service>) {
     let stored = observed.borrow().configuration.as_ref().map(|members| members.cluster_version());
     if let Some(version) = stored.filter(|version| is_on_trial && *version < CLUSTER_VERSION) {
         tracing::warn!(
-            "--upgrade-trial holds cluster version {version}: run kvctl upgrade finish to end the trial"
+            "--upgrade-trial holds cluster version {version} so that you can still roll back: run kvctl upgrade \
+             finish to complete the upgrade"
         );
     }
     while let Some(version) =

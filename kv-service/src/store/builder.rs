@@ -25,7 +25,7 @@ pub(crate) struct Builder {
 /// Why an imported change is invalid.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BuildError {
-    #[error("revision {found} follows revision {last} (expected ascending revisions without a gap)")]
+    #[error("revision {found} follows revision {last}, but revisions must be consecutive")]
     Order { found: u64, last: u64 },
     #[error("revision {revision} has a key of {found} bytes (expected 1 to {})", Limits::WIDE.key_bytes)]
     KeyLength { revision: u64, found: usize },

@@ -217,7 +217,8 @@ pub(super) fn read(first: &Record, mut records: Records<'_>) -> Result<State, Re
     loop {
         let record = records.next()?;
         if record.kind != record::END {
-            let expected = "keys, then sessions with their replies, ascending, then the end";
+            let expected =
+                "keys, then sessions with their replies, each in ascending order, then the end record";
             add(&mut state, &record).ok_or_else(|| record.unfit(expected))?;
             sum.add(&record.to_bytes());
             continue;

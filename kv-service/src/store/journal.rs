@@ -320,7 +320,11 @@ pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Record>, Box<dyn Error + Se
 fn check_skip(entry: &EntryRef<'_>) -> Result<(), String> {
     match (entry.kind, other_command(entry.payload)) {
         (EntryKind::Normal, Some(Command::SkipRevisions { to })) if i64::try_from(to).is_err() => {
-            Err(format!("entry {} skips to revision {to} (expected at most {})", entry.id.index, i64::MAX))
+            Err(format!(
+                "log entry {} skips to revision {to}, which exceeds the maximum revision {}",
+                entry.id.index,
+                i64::MAX
+            ))
         }
         _ => Ok(()),
     }

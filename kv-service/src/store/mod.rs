@@ -183,7 +183,8 @@ pub struct Stats {
 pub enum StoreError {
     /// The index of the entry does not follow the index of the last applied entry.
     #[error(
-        "apply: entry {found} follows entry {applied} (expected entry {}): a bug in the caller of the store",
+        "cannot apply entry {found} after entry {applied} (expected entry {}): this is a bug in the caller of \
+         the store",
         applied.next()
     )]
     OutOfOrder {
@@ -193,7 +194,7 @@ pub enum StoreError {
         found: LogIndex,
     },
     /// The entry contains a version, kind or flag that this binary does not know.
-    #[error("apply: entry {index}: {source}; this node cannot continue without applying it")]
+    #[error("cannot apply entry {index}: {source}; this node cannot continue without applying the entry")]
     NewerCommand {
         /// The index of the entry.
         index: LogIndex,

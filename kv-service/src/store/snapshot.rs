@@ -157,7 +157,8 @@ pub enum RestoreError {
     /// The numbers of keys, changes, leases, sessions and replies differ from those in the end
     /// record.
     #[error(
-        "snapshot contains {found:?} keys, changes, leases, sessions and replies (expected {expected:?}, from its end record)"
+        "snapshot contains {found:?} (keys, changes, leases, sessions, replies), but its end record lists \
+         {expected:?}"
     )]
     Counts {
         /// The counts of the records that were read.
@@ -167,7 +168,7 @@ pub enum RestoreError {
     },
     /// The hash of the restored state differs from the state hash in the end record.
     #[error(
-        "snapshot of entry {index}: state hash is {found:032x} (expected {expected:032x}, from its end record)"
+        "snapshot at log index {index}: state hash is {found:032x}, but the end record has {expected:032x}"
     )]
     Hash {
         /// The index of the last entry in the snapshot.
@@ -178,7 +179,7 @@ pub enum RestoreError {
         expected: u128,
     },
     /// Nonzero bytes follow the end record. Only zero padding is allowed there.
-    #[error("snapshot of entry {index}: found bytes after its end record (expected nothing, or zeros)")]
+    #[error("snapshot at log index {index}: unexpected nonzero bytes after its end record")]
     TrailingBytes {
         /// The index of the last entry in the snapshot.
         index: LogIndex,
@@ -251,7 +252,8 @@ impl Restored {
             if record.kind != record::END {
                 self.add(&record).ok_or_else(|| {
                     record.unfit(
-                        "users, keys, changes, leases, then sessions with their replies, ascending, then the end",
+                        "users, keys, changes, leases, then sessions with their replies, each in ascending \
+                         order, then the end record",
                     )
                 })?;
                 continue;

@@ -129,7 +129,8 @@ impl Agreement<'_> {
         let own_id = self.source.position.member_id;
         let origin = printable(&plan.source().name).into_owned();
         tracing::info!(
-            "takeover: all voters are running kvd and will start from entry {} of {origin}",
+            "takeover: all voters are running kvd and will start from the data at log index {} on member \
+             {origin}",
             plan.through
         );
         self.note.send_replace(Some("it is converting etcd's data".to_owned()));
@@ -156,7 +157,8 @@ impl Agreement<'_> {
                 }
                 Some(_) => tracing::info!("takeover: this member has the same keys as {origin}"),
                 None => tracing::info!(
-                    "takeover: this member cannot replay its WAL to the agreed entry, so its keys are not compared"
+                    "takeover: this member cannot replay its WAL to the agreed log index, so its keys are not \
+                     compared with the data it received"
                 ),
             }
             store
@@ -199,7 +201,9 @@ impl Agreement<'_> {
 
     fn fence(&self) -> Result<(), String> {
         self.settings.set_fence()?;
-        tracing::info!("takeover: all voters can serve, so etcd is now fenced on this member");
+        tracing::info!(
+            "takeover: all voters can serve, so etcd is now fenced on this member (blocked from starting)"
+        );
         self.own.send_modify(|report| report.is_fenced = true);
         Ok(())
     }
@@ -210,7 +214,8 @@ impl Agreement<'_> {
             report.is_fenced = false;
         });
         self.prepared = None;
-        copy::abandon(self.settings).map_err(|error| format!("cannot remove an outdated copy: {error}"))?;
+        copy::abandon(self.settings)
+            .map_err(|error| format!("cannot remove an outdated copy of etcd's data: {error}"))?;
         tracing::info!(
             "takeover: etcd has run on another member; lifting this member's fence and starting over"
         );

@@ -24,8 +24,9 @@ const SMALL_FILES_BYTES: u64 = 4 * MIB;
 pub(super) fn members(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<Vec<Member>, String> {
     check_files(directory, settings)?;
     let own = directory.own().ok_or(
-        "etcd's database does not list this member. If etcd was killed during its first start, run it once more. If the \
-         member was removed, or was restored by etcd 3.4, restore a snapshot with kvd snapshot restore",
+        "etcd's database does not list this member. If etcd was killed during its first start, run etcd once \
+         more. If the member was removed, or was restored by etcd 3.4, restore a snapshot with kvd snapshot \
+         restore",
     )?;
     let members = if settings.is_alone { vec![own.clone()] } else { directory.members.clone() };
     check_voters(&members)?;
@@ -65,7 +66,8 @@ fn check_files(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(
     }
     if !settings.nests && dir.join(ASIDE).exists() {
         return Err(format!(
-            "move {ASIDE} out of the data directory, because etcd's files will be moved to that path"
+            "{ASIDE} already exists, and kvd needs that path for etcd's files: move {ASIDE} out of the data \
+             directory"
         ));
     }
     let fence = settings.fence();
@@ -73,8 +75,9 @@ fn check_files(directory: &EtcdDirectory, settings: &TakeoverConfig) -> Result<(
         settings.has_separate_wal() && Fence::of(&dir.join(MEMBER).join(ETCD_LOG)).has_segments();
     if fence.is_sealed() || (has_two_logs && directory.log.doubt().is_some()) {
         return Err(format!(
-            "the WAL in {} may belong to earlier data. After a restore, empty that directory, and restore again with \
-             --wal-dir. Otherwise, move {MEMBER}/{ETCD_LOG} away",
+            "the WAL in {} may belong to earlier data. If you have just restored a snapshot, empty that \
+             directory and restore again with --wal-dir. Otherwise, move {MEMBER}/{ETCD_LOG} out of the data \
+             directory",
             settings.wal_dir.display()
         ));
     }
@@ -127,7 +130,7 @@ pub(super) fn resources(store: Footprint, settings: &TakeoverConfig) -> Result<(
 }
 
 fn history_share(store: Footprint) -> String {
-    format!("{} of its {} MiB are history", store.history / MIB, store.size() / MIB)
+    format!("{} of the store's {} MiB are history", store.history / MIB, store.size() / MIB)
 }
 
 /// Checks the quota and the memory limit.
@@ -157,8 +160,8 @@ pub(super) fn disk_space(store: Footprint, settings: &TakeoverConfig) -> Result<
     let history = history_share(store);
     match StdFs.available(&settings.dir) {
         Ok(free) if free < needed => Err(format!(
-            "the data needs about {} MiB of free disk space, but {} MiB are free: add space, lower --log-segment, or \
-             run etcdctl compact and defrag ({history})",
+            "the data needs about {} MiB of free disk space, but only {} MiB are free: add space, lower \
+             --log-segment, or run etcdctl compact and defrag ({history})",
             needed.div_ceil(MIB),
             free / MIB
         )),

@@ -5,9 +5,9 @@ use std::fmt;
 
 use crate::store::Store;
 
-pub(super) const REMEDY: &str = "With etcd running on all members, find the diverged member with etcdctl endpoint \
-    hashkv --cluster --rev=N, for the lowest revision that etcdctl endpoint status --cluster -w json shows. Replace \
-    that member with etcdctl member remove and member add";
+pub(super) const REMEDY: &str = "To find the diverged member, start etcd on all members and run etcdctl endpoint hashkv --cluster --rev=N, \
+     where N is the lowest revision shown by etcdctl endpoint status --cluster -w json. Replace the member whose \
+     hash differs, with etcdctl member remove and member add";
 
 /// The revision and the live keys of a store. History is left out, because members compact it at their own pace.
 #[derive(Clone, Copy, PartialEq, Eq)]

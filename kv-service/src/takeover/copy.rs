@@ -67,8 +67,8 @@ pub(super) fn write(store: Store, cluster: NewCluster, settings: &TakeoverConfig
         // The partial copy may have filled the disk, so remove it to let etcd run again.
         _ = fs::remove_dir_all(&unfinished);
         format!(
-            "cannot write its copy to {UNFINISHED}: {cause}. Check that this user can write to the directory, and that the \
-             disk has space for the copy"
+            "cannot write the converted data to {UNFINISHED}: {cause}. Check that this user can write to the \
+             directory, and that the disk has space for a copy of the data"
         )
     })
 }

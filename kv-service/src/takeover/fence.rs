@@ -14,8 +14,8 @@ use rustix::io::Errno;
 
 const NAME: &str = "ffffffffffffffff-ffffffffffffffff.wal";
 const SEAL: &str = "README";
-const NOTICE: &str = "kvd has taken over the data of this WAL, which is outdated now. This directory keeps etcd from \
-    replaying it.\nTo return to etcd, see \"Go back to etcd\" in the manual of kvd.\n";
+const NOTICE: &str = "kvd has taken over etcd's data, so this WAL is now outdated. This directory keeps etcd from replaying the \
+     WAL.\nTo return to etcd, see \"Go back to etcd\" in the kvd manual.\n";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Fence {

@@ -73,8 +73,8 @@ impl TakeoverConfig {
                 .to_owned();
         }
         format!(
-            "etcd's files are unchanged, but fenced. To go back, see \"Go back to etcd\" in the manual, which lifts the \
-             fence {}",
+            "etcd's files are unchanged, but fenced so that etcd cannot start. To roll back, see \"Go back to \
+             etcd\" in the manual. That procedure lifts the fence {}",
             shell_operand(&fence.path().to_string_lossy(), "")
         )
     }
@@ -113,8 +113,8 @@ pub(crate) async fn run(
         )
     })?;
     tracing::info!(
-        "took over etcd's data in {}. Its files are unchanged in {}, and will not be updated: remove them once the \
-         node is healthy",
+        "took over etcd's data in {}. etcd's original files are unchanged in {}, and will not be updated: remove \
+         them once the node is healthy",
         dir.display(),
         kept.display()
     );
@@ -210,7 +210,8 @@ pub(crate) fn seal_old_wal(settings: &TakeoverConfig) {
     }
     match fence.seal() {
         Ok(()) => tracing::warn!(
-            "created {}, so that etcd cannot replay that outdated WAL. If it belongs to other data, delete that directory",
+            "created {}, so that etcd cannot replay the outdated WAL next to it. If that WAL belongs to a \
+             different etcd data directory, delete the newly created directory",
             fence.path().display()
         ),
         Err(error) => tracing::warn!(

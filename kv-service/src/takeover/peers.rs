@@ -160,9 +160,10 @@ async fn greet(connector: &dyn Connector, address: &str, own: &Report) -> Answer
     match raft_net::greet(connector, address, &anonymous(&own.position.name), CALL_TIMEOUT).await {
         Ok(greeting) if has_token(Introduction::said(&greeting.hello)) => Answer::Switched,
         Ok(_) => Answer::Absent("kvd is running there with different data".to_owned()),
-        Err(_) => {
-            Answer::Absent("etcd still runs there, or another process there rejects this member".to_owned())
-        }
+        Err(_) => Answer::Absent(
+            "etcd still runs there, or another process at that address rejects this member's connections"
+                .to_owned(),
+        ),
     }
 }
 

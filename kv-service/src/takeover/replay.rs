@@ -81,8 +81,9 @@ pub(super) fn apply<'a>(
 
 pub(super) fn uncertain(entry: &Unapplied, what: Uncertain) -> String {
     format!(
-        "etcd's database lacks entry {} of its WAL, which is {what}. With etcd running on all members, write any key, \
-         and stop etcd only with SIGTERM",
+        "etcd's database lacks entry {} of its WAL, and kvd cannot replay that entry because it is {what}. To \
+         make etcd apply the entry, start etcd on all members and write any key. Then stop etcd, using only \
+         SIGTERM",
         entry.index
     )
 }

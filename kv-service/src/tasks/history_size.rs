@@ -105,8 +105,8 @@ impl HistorySize {
         if allowed < by_settings && self.now >= self.remind_at {
             self.remind_at = self.now + REMINDER;
             tracing::info!(
-                "memory limits the history to {} MiB, although the settings allow {} MiB: give the members more memory \
-                 to retain more history",
+                "available memory limits the history to {} MiB, although the settings allow {} MiB: give the \
+                 members more memory to retain more revisions",
                 allowed >> 20,
                 by_settings >> 20
             );

@@ -147,7 +147,7 @@ impl fmt::Display for Prospect<'_> {
         if let Some(index) = removed_by {
             writeln!(
                 f,
-                "                     WARNING: entry {index} removes this node; if it was committed, the others continued without it"
+                "                     WARNING: entry {index} removes this node; if that entry was committed, the other members continued without this node"
             )?;
         }
         writeln!(f, "  last entry         {last} (index@term)")?;
@@ -159,7 +159,8 @@ impl fmt::Display for Prospect<'_> {
         match self.0.bump {
             Some(bump) => writeln!(
                 f,
-                "\nRevisions and fencing tokens repeat if the lost members were {bump} revisions ahead."
+                "\nRevisions and fencing tokens may be reused if the lost members were {bump} or more revisions \
+                 ahead of this node."
             )?,
             None => {
                 writeln!(f, "\nNote: {LONG_REVISION_ADVICE}.")?;
@@ -194,9 +195,10 @@ impl Outlook<'_> {
     pub fn for_etcd(self) -> String {
         let Report { survivor, new_cluster, configuration, .. } = self.0;
         format!(
-            "Done: {} is the only voter of cluster {new_cluster} (entry {configuration}). Start it as before. If its peer \
-             URL has changed, run etcdctl member update. Then add the other nodes, one at a time: run etcdctl member add, \
-             and start the node with the printed variables and an empty data directory.",
+            "Done: {} is the only voter of cluster {new_cluster} (entry {configuration}). Start it as before. If \
+             its peer URL has changed, run etcdctl member update. Then add the other nodes, one at a time: run \
+             etcdctl member add, and start the node with an empty data directory and the environment variables \
+             that etcdctl prints.",
             printable(&survivor.name)
         )
     }

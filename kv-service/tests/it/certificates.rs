@@ -223,7 +223,7 @@ async fn a_restriction_that_cannot_take_effect_stops_the_start() {
         ("--client-ca ca", "add --client-cert"),
         ("--peer-cert certificate", "needs --peer-key"),
         ("--peer-self-signed --peer-ca ca", "needs --peer-cert"),
-        ("--client-self-signed --tls-ciphers RC4", "expected one of TLS_"),
+        ("--client-self-signed --tls-ciphers RC4", "the supported suites are TLS_"),
         (
             "--client-self-signed --tls-min-version TLS1.3 --tls-max-version TLS1.2",
             "no TLS version satisfies",

@@ -43,7 +43,7 @@ fn a_flag_has_priority_over_the_environment_the_file_and_the_default() {
     assert_setting(&text, "join-existing = true", &in_file(5));
     assert_setting(&text, "join = [\"a:1\", \"b:2\"]", &in_file(6));
     assert_setting(&text, "snapshot-every = 1024", "default");
-    assert_setting(&text, "# advertise-peer = \"c:3\"", "follows from other settings");
+    assert_setting(&text, "# advertise-peer = \"c:3\"", "derived from other settings");
     assert!(text.contains("# lease-drift is not set\n"), "{text}");
     let (_, by_variable) = config(&file, &["--join", "a:1,d:4"], &[("KV_JOIN_EXISTING", "false")]);
     assert_setting(&by_variable, "join = [\"a:1\", \"d:4\"]", "flag --join");
@@ -90,7 +90,7 @@ fn invalid_settings_are_refused_with_their_place() {
     assert!(text.contains("error: ") && text.contains("election_timeout"), "{text}");
     let (code, text) = config(&dir.path().join("missing.toml"), &[], &[]);
     assert_eq!(code, Some(2), "{text}");
-    assert!(text.contains("missing.toml: cannot read the settings"), "{text}");
+    assert!(text.contains("missing.toml: cannot read the config file"), "{text}");
 }
 
 #[tokio::test]

@@ -222,7 +222,7 @@ async fn a_full_target_stops_no_write_even_on_the_disk_of_the_data() {
         }
         let note = fails(&cluster.nodes[0], true).await;
         assert!(
-            note.contains(if is_shared { "the data directory on that disk" } else { "No space" }),
+            note.contains(if is_shared { "the data directory on the same disk" } else { "No space" }),
             "{note}"
         );
         disk.resize(256);

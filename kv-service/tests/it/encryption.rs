@@ -78,7 +78,9 @@ fn no_certificate_or_authority_is_replaced() {
     let directory = tempfile::tempdir().unwrap();
     let certificates = Certificates::new(directory.path().to_owned());
     fs::remove_file(certificates.file("alice.pem")).unwrap();
-    certificates.create(&["client", "alice"]).fails(1, &["alice-key.pem already exists", "its two files"]);
+    certificates
+        .create(&["client", "alice"])
+        .fails(1, &["alice-key.pem already exists", "the old certificate and key"]);
     fs::remove_file(certificates.file("ca-key.pem")).unwrap();
     certificates.create(&["client", "bob"]).fails(1, &["ca-key.pem is missing", "This CA key"]);
     assert!(!directory.path().join("bob.pem").exists());

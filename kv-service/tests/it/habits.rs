@@ -9,9 +9,9 @@ use crate::operator::Said;
 #[test]
 fn an_option_or_command_of_etcd_is_translated_and_not_guessed() {
     for (mut program, line, hint, guess) in [
-        (kvd(), "run --data-dir x", "kvd run has --dir", "wal-dir"),
-        (kvd(), "--data-dir=x", "kvd run has --dir", "wal-dir"),
-        (kvd(), "run --quota-backend-bytes 1", "which kvd etcd reads", "similar"),
+        (kvd(), "run --data-dir x", "kvd run flag is --dir", "wal-dir"),
+        (kvd(), "--data-dir=x", "kvd run flag is --dir", "wal-dir"),
+        (kvd(), "run --quota-backend-bytes 1", "use it with the kvd etcd command", "similar"),
         (kvctl(), "get a --cacert x", "use --tls-ca", "--tls-cert"),
         (kvctl(), "endpoint health", "kvctl status or kvctl health", "undo"),
         (kvctl(), "lease keep-alive 1", "lease renew --keep", "similar"),
@@ -36,9 +36,15 @@ async fn the_json_of_etcdctl_is_decoded_only_on_request() {
     assert_eq!(client.get("a/b").await.unwrap().value.unwrap().bytes, b"\xff\0"[..]);
     assert!(client.get("c").await.unwrap().value.unwrap().bytes.is_empty());
     fs::write(&file, "").unwrap();
-    cluster.kvctl(&["import", path, "--format", "etcdctl"]).await.fails(1, &["not the output of etcdctl"]);
+    cluster
+        .kvctl(&["import", path, "--format", "etcdctl"])
+        .await
+        .fails(1, &["cannot parse the input as the output of etcdctl"]);
     fs::write(&file, &response[..70]).unwrap();
-    cluster.kvctl(&["import", path, "--format", "etcdctl"]).await.fails(1, &["not the output of etcdctl"]);
+    cluster
+        .kvctl(&["import", path, "--format", "etcdctl"])
+        .await
+        .fails(1, &["cannot parse the input as the output of etcdctl"]);
 
     fs::write(&file, r#"{"key":"YS9i","value":"MQ=="}"#).unwrap();
     assert!(cluster.kvctl(&["import", path]).await.succeeds().err.contains("look like base64"));

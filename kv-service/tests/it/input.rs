@@ -121,7 +121,7 @@ fn a_tilde_means_the_home_directory_unless_the_path_exists() {
     fs::create_dir_all(home.path().join("~/data")).unwrap();
     let (text, warning) = run(&mut command, b"", 0);
     assert!(
-        text.contains("dir = \"~/data\"") && warning.contains("not the home directory"),
+        text.contains("dir = \"~/data\"") && warning.contains("instead of in the home directory"),
         "{text}{warning}"
     );
     let (text, _) = run(config(home.path()).arg("--dir=~"), b"", 0);

@@ -119,7 +119,7 @@ async fn the_files_of_a_running_node_can_be_inspected() {
     for what in ["meta", "log", "snapshot"] {
         let inspected = inspect(node, what, &["-o", "json"]);
         assert_eq!(inspected.code, Some(0), "{inspected:?}");
-        assert!(inspected.err.contains("a node is using"), "{inspected:?}");
+        assert!(inspected.err.contains("a running node is using"), "{inspected:?}");
     }
     assert_eq!(inspect(node, "meta", &["-o", "json"]).document()["in_use"], true);
     cluster.client().put(b"key", b"value").await.unwrap();

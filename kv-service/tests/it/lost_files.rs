@@ -104,7 +104,7 @@ async fn a_directory_that_lost_its_log_is_refused_even_if_its_snapshots_are_dama
     let cluster = stopped_with_snapshots().await;
     let node = &cluster.nodes[0];
     fs::remove_dir_all(node.dir.join("log")).unwrap();
-    says(&refused(node), &["snapshot of entry", "no log", "never an older copy"]);
+    says(&refused(node), &["snapshot up to log entry", "no log", "never an older copy"]);
     let names: Vec<_> = snapshots(node).iter().map(|path| damage(path, 1000)).collect();
     says(&refused(node), &[&names[0], &names[1], "no log", "never an older copy"]);
 }

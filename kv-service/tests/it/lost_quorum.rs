@@ -206,7 +206,7 @@ async fn a_bump_that_would_overflow_the_revision_changes_nothing() {
     cluster.nodes.iter_mut().for_each(Node::kill);
     let mut survivor = kv_service::recover::Survivor::examine(&cluster.nodes[0].dir).unwrap();
     survivor.bump_revision(std::num::NonZero::<u64>::MAX);
-    assert!(survivor.go_on().unwrap_err().to_string().contains("would advance by"));
+    assert!(survivor.go_on().unwrap_err().to_string().contains("cannot advance the revision by"));
     cluster.nodes.iter_mut().for_each(Node::start);
     assert_eq!(cluster.client().put(b"key", b"later").await.unwrap().revision, revision + 1);
 }

@@ -78,7 +78,7 @@ async fn a_member_that_lost_its_directory_is_replaced_under_load_at_the_same_nam
         cluster.nodes[lost].says("unknown node").await;
         let added = cluster.admit(lost, &[]).await;
         let replace = after(&added.err, ", run ");
-        added.fails(1, &["is the name of member", "kvctl member replace"]);
+        added.fails(1, &["is already used by member", "kvctl member replace"]);
         let said = bash(&cluster, &replace).succeeds();
         told(&load, &format!("{name} wiped and replaced"), said.took).await;
         let again = cluster.kvctl(&["member", "replace", &name]).await.succeeds();

@@ -21,7 +21,7 @@ async fn a_change_that_leaves_too_few_voters_in_reach_is_refused_unless_forced()
     let misses = async || silent_ms(&cluster).await.filter(|silent| *silent > 1000);
     eventually("that the leader misses it", misses).await;
     let refused = cluster.kvctl(&["member", "remove", &names[other]]).await;
-    refused.fails(4, &["2 of the 2 voters", "only 1 do", &names[dead], "--force"]);
+    refused.fails(4, &["2 of the 2 voters", "only 1 can be reached", &names[dead], "--force"]);
     cluster.client().put(b"key", b"value").await.unwrap();
     let at = cluster.add();
     let name = cluster.nodes[at].name.clone();
@@ -70,7 +70,7 @@ async fn an_invalid_change_is_refused_with_its_reason() {
     cluster.kvctl(&["leader", "move"]).await.fails(4, &["no other voter", "add one"]);
     let ghost = ["--peer", "127.0.0.1:1", "--client", "127.0.0.1:1", "--id", "00000000000000ab", "--voter"];
     let added = cluster.kvctl(&[&["member", "add", "ghost"][..], &ghost].concat()).await;
-    added.fails(1, &["is not responding at", "leave out --voter", "--force"]);
+    added.fails(1, &["is not responding at", "Omit --voter", "--force"]);
     let at = cluster.add();
     let (client, peer) = (cluster.nodes[at].client.clone(), cluster.nodes[at].peer.clone());
     let named = ["member", "add", "n7", "--peer", &peer, "--client", &client];
@@ -83,7 +83,7 @@ async fn an_invalid_change_is_refused_with_its_reason() {
     other.leader().await;
     let Node { client, peer, .. } = &other.nodes[0];
     let foreign = ["member", "add", "n1", "--peer", peer, "--client", client];
-    cluster.kvctl(&foreign).await.fails(1, &["belongs to cluster", "cannot be added"]);
+    cluster.kvctl(&foreign).await.fails(1, &["belongs to cluster", "cannot add the node"]);
     let both = format!("{},{client}", cluster.nodes[0].client);
     let status = cluster.kvctl(&["-e", &both, "status"]).await;
     assert!(status.out.contains("other cluster"), "{status:?}");

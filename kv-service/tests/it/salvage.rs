@@ -145,7 +145,7 @@ async fn each_refusal_prints_a_command_that_keeps_authentication_and_passes_all_
         ];
         let commands = refusals.map(|said| {
             says(&said.err, &["If other members are healthy", "restore a backup"]);
-            said.err.split_once("later writes: kvd ").unwrap().1.lines().next().unwrap().to_owned()
+            said.err.split_once("second volume): kvd ").unwrap().1.lines().next().unwrap().to_owned()
         });
         assert!(commands.iter().all(|command| *command == commands[0]), "{commands:?}");
         run(Command::new("sh").arg("-c").arg(format!("\"$0\" {}", commands[0])).arg(kvd().get_program()))

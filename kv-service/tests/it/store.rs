@@ -138,7 +138,7 @@ async fn a_range_of_several_pages_is_never_cut_or_reordered_silently() {
     for key in ["k1", "k2", "k3"] {
         client.put(key, vec![b'v'; 400_000]).await.unwrap();
     }
-    cluster.kvctl(&["txn", "--then", "get --prefix k"]).await.fails(9, &["only the first keys"]);
+    cluster.kvctl(&["txn", "--then", "get --prefix k"]).await.fails(9, &["get --prefix was truncated"]);
     let mut scan = client.prefix("k");
     assert_eq!(scan.next().await.unwrap().unwrap().key, "k1");
     assert_eq!(scan.next_page().await.unwrap().unwrap().records[0].key, "k3");

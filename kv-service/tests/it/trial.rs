@@ -37,7 +37,7 @@ async fn a_trial_ends_by_one_command_when_all_members_answer() {
     let mut cluster = Cluster::start_with(3, &[TRIAL]);
     cluster.has_versions(HELD, &[HELD; 3]).await;
     cluster.leader().await;
-    let shown = ["on trial", "n1, n2, n3", "kvctl upgrade finish"];
+    let shown = ["not final yet", "n1, n2, n3", "kvctl upgrade finish"];
     says(&cluster.kvctl(&["status"]).await.succeeds().out, &shown);
     let advice = cluster.kvctl(&["doctor", "--seconds", "0"]).await.out;
     says(&advice, &shown);
@@ -51,7 +51,7 @@ async fn a_trial_ends_by_one_command_when_all_members_answer() {
     says(&bash(&cluster, &after(&advice, ", run ")).succeeds().out, &["the upgrade is final"]);
     cluster.has_versions(CLUSTER_VERSION, &[CLUSTER_VERSION; 3]).await;
     assert!(!cluster.kvctl(&["status"]).await.succeeds().out.contains("trial"));
-    says(&cluster.kvctl(&["upgrade", "finish"]).await.succeeds().out, &["no upgrade is on trial"]);
+    says(&cluster.kvctl(&["upgrade", "finish"]).await.succeeds().out, &["there is no upgrade to finish"]);
 
     // The setting can stay, also on new members.
     let new = cluster.add();

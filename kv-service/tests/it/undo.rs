@@ -368,7 +368,7 @@ async fn an_undo_on_older_disks_uses_their_history_and_keeps_the_writes_before_t
     assert_eq!(later.out, "restore      a/key\nrestore      a/new\n");
     let done = undo(&cluster, &format!("a/ --prefix --to-revision {moment} --yes")).await.succeeds();
     assert_eq!(state(&client).await, expected);
-    assert!(done.err.contains(&format!("--to-revision {created} includes those")), "{done:?}");
+    assert!(done.err.contains(&format!("that it deleted, use --to-revision {created}")), "{done:?}");
 }
 
 #[tokio::test]
@@ -382,7 +382,7 @@ async fn the_printed_commands_lead_from_a_compacted_revision_to_the_restored_key
     let refused = undo(&cluster, &format!(r"--rev {revision} -- $'-it\'s \xff/'")).await;
     assert_eq!(refused.code, Some(3), "{refused:?}");
     let without_prefix = follow(&cluster, &refused, "to undo from the continuous backup").await.succeeds();
-    apply(&cluster, &follow(&cluster, &without_prefix, "for all keys that start with it").await).await;
+    apply(&cluster, &follow(&cluster, &without_prefix, "to include all keys with this prefix").await).await;
     assert_eq!(state(&client).await, expected);
 }
 

@@ -93,7 +93,7 @@ impl BlockBuilder {
         if self.is_empty() {
             return None;
         }
-        assert!(u32::try_from(self.payload.len()).is_ok(), "a block's payload is below 4 GiB");
+        assert!(u32::try_from(self.payload.len()).is_ok(), "a block's payload must be smaller than 4 GiB");
         let runs = smallvec![TermRun { first, term }];
         Some(Block::new(runs, self.table.freeze(), self.payload.freeze()))
     }

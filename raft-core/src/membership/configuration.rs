@@ -133,7 +133,8 @@ pub enum ConfigurationError {
     },
     /// Two members have the same name, a name is empty, or a name or address is too long.
     #[error(
-        "configuration: member {id} has name {name:?} (expected a unique name of 1 to 65535 bytes, and addresses of at most 65535 bytes)"
+        "configuration: member {id} ({name:?}) has an invalid name or address. Names must be unique and 1 to \
+         65535 bytes long, and addresses at most 65535 bytes"
     )]
     Name {
         /// The member whose name or address is invalid.
@@ -150,7 +151,7 @@ pub enum ConfigurationError {
         found: usize,
     },
     /// A field has an invalid value.
-    #[error("configuration: {field} is {found} (written by a newer binary, or corrupt)")]
+    #[error("configuration: invalid value {found} for {field} (written by a newer binary, or corrupt)")]
     Field {
         /// The field with the invalid value.
         field: &'static str,

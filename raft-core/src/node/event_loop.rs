@@ -217,7 +217,8 @@ where
         if took >= LONG_TURN {
             let entries = self.driver.applied().index.0.saturating_sub(applied_before.0);
             tracing::warn!(
-                "the node's loop was busy for {took:.0?}, applying {entries} entries; heartbeats had to wait"
+                "the node's event loop was busy for {took:.0?}, applying {entries} entries; heartbeats were \
+                 delayed"
             );
         }
     }
@@ -433,8 +434,8 @@ where
             if changed {
                 if current.role == RoleName::Leader && self.driver.raft().failed_to_replicate() {
                     tracing::warn!(
-                        "stepping down, because the connections for log entries keep failing although heartbeats \
-                         arrive; check this host's network and its MTU"
+                        "stepping down as leader: log replication connections keep failing, although heartbeats \
+                         get through. Check this host's network and its MTU"
                     );
                 }
                 log_change(current, &observation);

@@ -271,7 +271,12 @@ impl Cluster {
             let Some(machine) = machine else { continue };
             let mut state = Vec::new();
             machine.freeze().write_to(&mut state).expect("writing to memory cannot fail");
-            let what = || format!("the state of node {} differs from another node", place + 1);
+            let what = || {
+                format!(
+                    "the state of node {} differs from that of another node at the same applied index",
+                    place + 1
+                )
+            };
             let expected = states.entry(machine.applied).or_insert_with(|| state.clone());
             Rule::StateMachineSafety.require(*expected == state, what)?;
         }

@@ -76,19 +76,20 @@ pub trait LogHarness {
 sentences! {
     /// A requirement of the [`LogStore`] contract.
     LogSentence {
-        Order: "writes take effect in submission order, and the parts of a write in field order",
+        Order: "writes take effect in submission order, and the parts of a write take effect in field order",
         Durable: "a write is reported Durable only when neither it nor an earlier write can be lost",
         Cumulative: "Durable is cumulative and in submission order, and eventually covers every write",
         HardStateFirst: "the hard state is durable before any entry of the write can survive a crash",
         Prefix: "after a crash, the log contains a prefix of the writes that were not durable yet",
-        Recovered: "opening reports hard state, base, last entry, term runs, configurations and damage",
-        Poisoned: "a failed write or sync is reported once, and nothing is durable after it",
+        Recovered: "opening the store reports the hard state, base, last entry, term runs, configurations and corrupt \
+             entries",
+        Poisoned: "a failed write or fsync is reported once, and no later write is reported Durable",
         Reads: "a read is answered once, with the durable entries of its range, contiguous from `from`",
         MaxBytes: "a read stops before the block that would exceed max_bytes, but is never empty",
         Verified: "the payloads that a read returns are verified",
-        Damage: "a damaged entry stops neither the store nor the reads of other entries",
+        Damage: "a corrupt entry does not stop the store or prevent reads of other entries",
         Full: "the store reports a full disk; writes wait in order, and votes become durable anyway",
-        Fills: "a durable fill replaces the damaged entry, also after a restart, and changes no other",
+        Fills: "a durable repair (fill) replaces the corrupt entry, survives a restart, and changes no other entry",
         Compacted: "a read before the log's start returns Compacted with the log's first index",
         Compaction: "compaction removes the entries through the given index, and no others",
     }

@@ -115,7 +115,10 @@ pub fn replay(setup: &Setup, steps: &[Step]) -> Replayed {
 
 /// The error returned when a replay diverges from the recorded run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("step {step} of {of} ({action}): the trace hash is {found:016x} (recorded: {expected:016x})")]
+#[error(
+    "replay diverged at step {step} of {of} ({action}): the trace hash is {found:016x}, but {expected:016x} was \
+     recorded"
+)]
 pub struct Diverged {
     /// The 1-based number of the first step that differs.
     pub step: usize,

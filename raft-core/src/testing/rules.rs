@@ -100,7 +100,8 @@ pub(super) fn not_started(node: NodeId, reason: impl std::fmt::Display) -> Viola
 }
 
 pub(super) fn check_apply_order(last_applied: LogIndex, entry: EntryId) -> Result<(), Violation> {
-    let what = || format!("a node applies entry {entry} after entry {last_applied}");
+    let what =
+        || format!("a node applies entry {entry} out of order: its last applied index is {last_applied}");
     Rule::StateMachineSafety.require(entry.index == last_applied.next(), what)
 }
 
@@ -112,8 +113,12 @@ pub(super) fn check_apply_order(last_applied: LogIndex, entry: EntryId) -> Resul
 /// deposed leader cannot confirm a read, and a new leader serves reads only after it has committed an entry
 /// of its own term.
 pub(super) fn check_read(node: NodeId, index: LogIndex, floor: LogIndex) -> Result<(), Violation> {
-    let what =
-        || format!("{} serves a read at {index}, but {floor} was committed before it began", name(node));
+    let what = || {
+        format!(
+            "{} serves a read at index {index}, but index {floor} was committed before the read began",
+            name(node)
+        )
+    };
     Rule::LinearizableReads.require(index >= floor, what)
 }
 
@@ -140,6 +145,6 @@ pub(super) fn check_matching(
 
 /// Creates the `Violation` for a node that has answered a request incorrectly.
 pub(super) fn wrong_answer(node: NodeId, ticket: Ticket, answer: &str, truth: &str) -> Violation {
-    let what = format!("{} answers request {}: {answer}. But {truth}", name(node), ticket.0);
+    let what = format!("{} responds to request {} with {answer}, but {truth}", name(node), ticket.0);
     Violation::new(Rule::TruthfulAnswers, what)
 }

@@ -72,18 +72,20 @@ pub trait SnapshotHarness {
 sentences! {
     /// A requirement of the [`SnapshotStore`] contract.
     SnapshotSentence {
-        Reported: "exactly one of Created, Published or Failed follows each create and publish, in order",
+        Reported: "each `create` or `publish` call produces exactly one Created, Published or Failed event, in call \
+             order",
         Served: "`latest`, `source` and `reader` return the newest published snapshot as it was written",
-        Canonical: "the same index gives the same bytes on every node",
-        DurableFirst: "Created and Published come after the file and its name are durable",
+        Canonical: "snapshots at the same log index are byte-identical on every node",
+        DurableFirst: "Created and Published are reported only after the file and its name are durable",
         Atomic: "a crash at any moment leaves the old snapshots or the new ones, and all of them are valid",
-        Retention: "the newest two are kept, and an older one is removed only after a newer one is published",
+        Retention: "the two newest snapshots are kept, and an old snapshot is removed only after a newer snapshot is \
+             published",
         NothingLost: "an error neither removes a published snapshot nor publishes one",
-        SetAside: "a snapshot that fails verification at opening is set aside and never loaded",
-        ChunkRefused: "write_chunk refuses a wrong length or number as invalid data",
-        FinishRefused: "finish refuses missing chunks and a wrong digest as invalid data",
+        SetAside: "a snapshot that fails verification when the store is opened is set aside and never loaded",
+        ChunkRefused: "`write_chunk` fails with InvalidData if the chunk length or chunk number is wrong",
+        FinishRefused: "`finish` fails with InvalidData if chunks are missing or the digest is wrong",
         Ignored: "a file that was not finished and published never counts as a snapshot",
-        Resumed: "a second sink for the same digest resumes the work of the first one",
+        Resumed: "a second sink for the same digest resumes the transfer where the first sink stopped",
     }
 }
 

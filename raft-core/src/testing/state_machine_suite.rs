@@ -23,9 +23,9 @@ sentences! {
     MachineSentence {
         OneReply: "`apply` appends exactly one reply per entry, whatever its kind",
         Deterministic: "state and replies are a function of the entries alone",
-        BatchesDoNotMatter: "the division of entries into blocks and batches changes nothing",
-        Frozen: "freeze gives a frozen copy: entries that are applied later do not change it",
-        Restored: "restore replaces any state by the one in the snapshot",
+        BatchesDoNotMatter: "state and replies do not depend on how entries are split into blocks and batches",
+        Frozen: "`freeze` returns a copy of the state that does not change when later entries are applied",
+        Restored: "`restore` replaces any existing state with the state in the snapshot",
         GoesOn: "after restore, later entries have the same effect as in a machine that was not restored",
         NoError: "`apply` rejects commands through replies, not errors, and `restore` loads the machine's own snapshots",
     }
@@ -80,11 +80,14 @@ where
             let last = through.min(next + size(next).max(1) - 1);
             let batch = batch(&self.log, next, last);
             machine.apply(&batch, &mut replies).map_err(|error| {
-                let found = format!("applying entries {next} to {last} fails: {error}");
+                let found = format!("applying entries {next} to {last} failed: {error}");
                 check.failure(MachineSentence::NoError, found)
             })?;
             let expected = last + 1 - from;
-            let found = format!("entries {from} to {last} get {} replies, not {expected}", replies.len());
+            let found = format!(
+                "applying entries {from} to {last} produced {} replies instead of {expected}",
+                replies.len()
+            );
             check.require(replies.len() as u64 == expected, MachineSentence::OneReply, found)?;
             next = last + 1;
         }
@@ -99,7 +102,7 @@ where
     }
 
     fn deterministic(&mut self, straight: &Run<M>) -> Checked {
-        let check = Check("the same entries again".into());
+        let check = Check("applying the same entries again".into());
         // Create an extra state machine first, to expose state that is shared between instances.
         drop((self.fresh)());
         let again = self.applied(&check, |_| 1)?;
@@ -108,7 +111,7 @@ where
 
     fn batches(&mut self, straight: &Run<M>) -> Checked {
         for shape in 0..8 {
-            let check = Check(format!("batches of shape {shape}"));
+            let check = Check(format!("applying entries with batch size pattern {shape}"));
             let size = |first: u64| if shape == 0 { ENTRIES } else { 1 + draw_below(shape, 8, first, 40) };
             let other = self.applied(&check, size)?;
             compare(MachineSentence::BatchesDoNotMatter, &check, straight, &other)?;
@@ -147,8 +150,10 @@ where
             self.apply(&check, &mut origin, (1, at), |_| 5)?;
             let snapshot = written(&check, &origin)?;
             for used in [0, at / 2, ENTRIES] {
-                let check =
-                    Check(format!("restoring the state after entry {at} into a machine that applied {used}"));
+                let check = Check(format!(
+                    "restoring a snapshot taken at index {at} into a state machine that has applied {used} \
+                         entries"
+                ));
                 let mut machine = (self.fresh)();
                 self.apply(&check, &mut machine, (1, used), |_| 3)?;
                 restore(&check, &mut machine, &snapshot)?;
@@ -183,7 +188,7 @@ where
 fn written(check: &Check, machine: &impl StateMachine) -> Checked<Vec<u8>> {
     let mut bytes = Vec::new();
     machine.freeze().write_to(&mut bytes).map_err(|error| {
-        check.failure(MachineSentence::NoError, format!("writing the state to memory fails: {error}"))
+        check.failure(MachineSentence::NoError, format!("writing the state to memory failed: {error}"))
     })?;
     Ok(bytes)
 }
@@ -191,7 +196,10 @@ fn written(check: &Check, machine: &impl StateMachine) -> Checked<Vec<u8>> {
 /// Restores a snapshot from a reader that returns a few bytes at a time, as files and sockets can.
 fn restore(check: &Check, machine: &mut impl StateMachine, snapshot: &[u8]) -> Checked {
     machine.restore(&mut Trickle(snapshot)).map_err(|error| {
-        check.failure(MachineSentence::NoError, format!("the machine's own snapshot is refused: {error}"))
+        check.failure(
+            MachineSentence::NoError,
+            format!("`restore` rejected a snapshot that the state machine itself wrote: {error}"),
+        )
     })
 }
 

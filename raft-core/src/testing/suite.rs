@@ -102,7 +102,7 @@ impl Crash {
 
 impl fmt::Display for Crash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a crash after {} operations that leaves {:?}", self.after, self.surviving)
+        write!(f, "a crash after {} operations (surviving writes: {:?})", self.after, self.surviving)
     }
 }
 

@@ -54,14 +54,17 @@ sentences! {
         OtherCluster: "a message is never delivered from another cluster",
         Arrives: "messages between connected members arrive",
         Bounded: "queues are bounded",
-        Told: "SendError or Unreachable reports messages that do not fit into the queue, or cannot arrive",
+        Told: "a message that cannot be delivered or does not fit in the queue is reported with SendError or \
+             Unreachable",
         Lanes: "votes, heartbeats and responses are not queued behind entries",
         UnknownPeer: "a message to a peer without a known address is refused with UnknownPeer",
         Greeted: "a node without a cluster receives a Greeted event before its first message",
         FileArrives: "an accepted transfer sends the missing chunks and finishes the sink",
-        EndsOnce: "exactly one SnapshotSent follows each send_snapshot, and one SnapshotReceived each accept_snapshot",
-        TruthfulEnd: "complete means that the sink has the whole file and has finished",
-        OneAtATime: "a peer has at most one transfer at a time, and a second call fails at once",
+        EndsOnce: "each `send_snapshot` call produces exactly one SnapshotSent event, and each `accept_snapshot` call \
+             produces exactly one SnapshotReceived event",
+        TruthfulEnd: "a transfer is reported as complete only if the sink has the whole file and has finished",
+        OneAtATime: "at most one snapshot transfer to a peer runs at a time, and a second `send_snapshot` call fails \
+             immediately",
     }
 }
 

@@ -39,7 +39,7 @@ fn refused(fs: &SimFs, floor: EntryId) -> OpenError {
 fn assert_advice(error: &OpenError) {
     let text = error.to_string();
     for part in [
-        "restore this directory to its exact latest state, never an older copy",
+        "restore this directory to its exact latest state. Never restore an older copy",
         "replace this node with a new node that has an empty directory",
     ] {
         assert!(text.contains(part), "{text}");
@@ -186,7 +186,7 @@ fn metadata_older_than_the_log_is_refused_as_a_lost_vote() {
         matches!(error, OpenError::LostMetadata { last: found, current_term: Term(1), .. } if found == last),
         "{error}"
     );
-    assert!(error.to_string().starts_with("/data/log/meta: the stored term is 1 (expected"), "{error}");
+    assert!(error.to_string().starts_with("/data/log/meta: the stored term, 1, is lower than"), "{error}");
     assert_advice(&error);
 }
 
@@ -208,7 +208,7 @@ fn a_gap_between_snapshot_and_log_is_refused() {
     let OpenError::EntriesLost { dir, floor, base } = &error else { panic!("{error}") };
     assert_eq!((dir.as_path(), floor.index), (Path::new(DIR), LogIndex(1)));
     assert!(base.index > floor.index);
-    assert!(error.to_string().contains("restore the newer snapshot that covered them"), "{error}");
+    assert!(error.to_string().contains("Restore a snapshot that ends at entry"), "{error}");
     assert_advice(&error);
     let kept = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(*base)).unwrap().opened.recovered;
     let whole = open_log(&world.fs, Path::new(DIR), &SMALL, &snapshot(world.floor)).unwrap().opened.recovered;
@@ -258,8 +258,11 @@ fn the_error_of_an_unreadable_configuration_names_its_place() {
     let error = refused(&fs, EntryId::ZERO);
     assert!(matches!(error, OpenError::Configuration { offset: 4096, index: LogIndex(2), .. }), "{error}");
     let text = error.to_string();
-    assert!(text.contains("0000000000000001.seg, offset 4096: configuration entry 2"), "{text}");
-    assert!(text.contains("run the newer version"), "{text}");
+    assert!(
+        text.contains("0000000000000001.seg, offset 4096: cannot decode configuration entry 2"),
+        "{text}"
+    );
+    assert!(text.contains("If a newer release wrote this log, run that release"), "{text}");
 }
 
 #[test]
@@ -315,7 +318,7 @@ fn an_unknown_kind_of_batch_is_refused_even_at_the_end_of_the_log() {
     let world = after(&[Step::Vote, Step::Append(2, 30)]);
     forge(&world.fs, 4096, 64, 77);
     let error = refused(&world.fs, EntryId::ZERO);
-    assert!(error.to_string().contains("batch kind is 77"), "{error}");
+    assert!(error.to_string().contains("does not support batch kind 77"), "{error}");
 }
 
 #[test]
@@ -323,7 +326,7 @@ fn a_fill_of_entries_that_the_log_does_not_have_is_refused() {
     let world = after(&[Step::Vote, Step::Append(2, 30)]);
     forge(&world.fs, 4096, 64, BatchKind::Fill as u8);
     let error = refused(&world.fs, EntryId::ZERO);
-    assert!(error.to_string().contains("batch follows entry 1@1 (expected 0@0)"), "{error}");
+    assert!(error.to_string().contains("entry 1@1, which is inconsistent with entry 0@0"), "{error}");
 }
 
 #[test]
@@ -332,7 +335,7 @@ fn a_batch_that_does_not_follow_the_previous_one_is_refused_even_at_the_end_of_t
     let base_index_at = 32;
     forge(&world.fs, 8192, base_index_at, 1);
     let error = refused(&world.fs, EntryId::ZERO);
-    assert!(error.to_string().contains("batch follows entry 1@1 (expected 2@1)"), "{error}");
+    assert!(error.to_string().contains("entry 1@1, which is inconsistent with entry 2@1"), "{error}");
 }
 
 #[test]

@@ -87,7 +87,11 @@ impl Buf for WriteBuffer {
     }
 
     fn advance(&mut self, mut count: usize) {
-        assert!(count <= self.remaining, "advance by {count} of {} bytes", self.remaining);
+        assert!(
+            count <= self.remaining,
+            "cannot advance by {count} bytes: only {} bytes remain",
+            self.remaining
+        );
         self.remaining -= count;
         while let Some(first) = self.sealed.front_mut() {
             if count < first.len() {

@@ -17,7 +17,7 @@ pub(super) fn provider(options: &TlsOptions) -> Result<CryptoProvider, TlsError>
     let known: Vec<_> = provider.cipher_suites.iter().map(name).collect();
     if !listed.is_empty() && !known.iter().any(|name| is_listed(listed, name)) {
         let reason = format!(
-            "none of the cipher suites {} is supported (expected one of {})",
+            "none of the cipher suites {} is supported; the supported suites are {}",
             listed.join(", "),
             known.join(", ")
         );

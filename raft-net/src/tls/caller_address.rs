@@ -76,8 +76,8 @@ async fn look_up(hosts: &[String], source: IpAddr) -> io::Result<()> {
     names.sort();
     names.dedup();
     Err(refused(format!(
-        "the client connected from {source}, which resolves to {names:?} (expected a host in its certificate, \
-         {hosts:?}): add the address to the certificate, or disable the address check"
+        "the client connected from {source} (reverse DNS names: {names:?}), but its certificate is valid only \
+         for {hosts:?}: add the address to the certificate, or disable the address check"
     )))
 }
 

@@ -24,14 +24,14 @@ pub(super) enum Reason {
     #[error("is not valid before {0}: check the clocks")]
     Early(DateTime),
     #[error(
-        "has the unknown issuer {0:?}: each end needs a certificate from the same CA, followed by its \
-         intermediate certificates"
+        "has the unknown issuer {0:?}: each end needs a certificate from the same CA, and the certificate file \
+         must list any intermediate certificates after that certificate"
     )]
     UnknownIssuer(String),
     #[error("has no valid signature from its issuer {0:?}: each end needs a certificate from the same CA")]
     Signature(String),
     #[error(
-        "is not a CA, so it cannot sign other certificates: if it should, reissue it with \
+        "is not a CA, so it cannot sign other certificates: to use it as a CA, reissue it with \
          basicConstraints=critical,CA:TRUE"
     )]
     NoAuthority,
@@ -43,10 +43,11 @@ pub(super) enum Reason {
         "comes with too many possible issuers: send only the intermediate certificates of one valid path"
     )]
     TooManyIssuers,
-    #[error("may not sign certificates: if it should, reissue it with keyUsage=keyCertSign")]
+    #[error("is not allowed to sign certificates: to use it as a CA, reissue it with keyUsage=keyCertSign")]
     NoCertificateSigning,
     #[error(
-        "has {found} intermediate CAs below it (expected at most {most}): reissue it with a larger pathlen"
+        "has {found} intermediate CAs below it, but its path length constraint allows at most {most}: reissue it \
+         with a larger pathlen"
     )]
     PathLength { found: usize, most: u64 },
     #[error("has a name that a CA in its chain does not permit: reissue it with permitted names")]
@@ -58,12 +59,13 @@ pub(super) enum Reason {
     #[error("has the extension {0} twice: reissue it with each extension once")]
     RepeatedExtension(String),
     #[error(
-        "has {0} (expected RSA with 2048 to 4096 bits, P-256, P-384, P-521 or Ed25519): reissue it with a key from \
-         openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256"
+        "has {0}, but only RSA with 2048 to 4096 bits, P-256, P-384, P-521 and Ed25519 are supported: reissue it \
+         with a key from openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256"
     )]
     Key(String),
     #[error(
-        "is signed with {0} (expected SHA-256, SHA-384, SHA-512 or Ed25519): reissue it with openssl x509 -req -sha256"
+        "is signed with {0}, but only SHA-256, SHA-384, SHA-512 and Ed25519 are supported: reissue it with \
+         openssl x509 -req -sha256"
     )]
     Algorithm(String),
     #[error("uses X.509 version 1, or is the CA certificate itself: issue a new certificate with kvctl cert")]
@@ -76,8 +78,14 @@ pub(super) enum Reason {
 
 fn remedy_for(host: &str) -> &'static str {
     match host {
-        NODE_NAME => "add this name, or verify the host instead (kvctl --tls-verify-host, kvd --peer-cert)",
-        _ => "use a host that the certificate names, or reissue it with this host in subjectAltName",
+        NODE_NAME => {
+            "add the missing name to the certificate, or verify the host name instead (kvctl --tls-verify-host, \
+             kvd --peer-cert)"
+        }
+        _ => {
+            "connect to a host that the certificate lists, or reissue the certificate with the missing host in \
+             subjectAltName"
+        }
     }
 }
 

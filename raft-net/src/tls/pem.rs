@@ -25,9 +25,7 @@ pub fn read_pem(path: &Path) -> io::Result<String> {
 pub(super) fn sections(file: &[u8]) -> Result<String, String> {
     // A certificate in DER starts with two nested sequences.
     if file.windows(6).any(|part| matches!(part, [0x30, 0x82, _, _, 0x30, 0x81 | 0x82])) {
-        return Err(
-            "the file contains DER (expected PEM): convert it with openssl x509 -inform der".to_owned()
-        );
+        return Err("the file contains DER, not PEM: convert it with openssl x509 -inform der".to_owned());
     }
     // PEM is ASCII. This filter removes byte order marks and the 0 bytes of UTF-16, even if the parts of a
     // bundle have different encodings.
@@ -46,7 +44,7 @@ pub(super) fn sections(file: &[u8]) -> Result<String, String> {
                 (Some(label), ..) if OTHER_FORMS.contains(&label) => {
                     let tool = if label == "PKCS7" { "pkcs7 -print_certs" } else { "x509" };
                     return Err(format!(
-                        "line {number}: the section is a {label} (expected a CERTIFICATE): convert it with \
+                        "line {number}: the PEM section has type {label}, not CERTIFICATE: convert it with \
                          openssl {tool}"
                     ));
                 }
@@ -128,7 +126,10 @@ mod tests {
             (format!("{}{B}", &A[..33]), "line 3: a section begins before"),
             (format!("{A}{}", &B[1..]), "line 6: a section ends without"),
             (format!("{A}{}", &B[..33]), "no END line"),
-            (format!("{A}{}", B.replace("CERT", "TRUSTED CERT")), "line 4: the section is a TRUSTED CERT"),
+            (
+                format!("{A}{}", B.replace("CERT", "TRUSTED CERT")),
+                "line 4: the PEM section has type TRUSTED CERT",
+            ),
         ] {
             let error = sections(bundle.as_bytes()).unwrap_err();
             assert!(error.contains(reason), "{error}");

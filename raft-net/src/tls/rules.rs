@@ -22,12 +22,14 @@ pub(super) fn require_allowed(tls: &Tls, chain: &[Certificate]) -> io::Result<()
     if !names.is_empty() && !found.as_ref().is_some_and(|found| names.contains(found)) {
         let found = found.unwrap_or_default();
         return Err(refused(format!(
-            "the certificate has the common name {found:?} (expected one of {names:?})"
+            "the certificate has the common name {found:?}, but only {names:?} are allowed"
         )));
     }
     if !hosts.is_empty() && !hosts.iter().any(|host| is_valid_for(own, host)) {
         let found = own.hosts();
-        return Err(refused(format!("the certificate has the hosts {found:?} (expected one of {hosts:?})")));
+        return Err(refused(format!(
+            "the certificate has the hosts {found:?}, but must be valid for one of the allowed hosts {hosts:?}"
+        )));
     }
     Ok(())
 }
@@ -44,7 +46,7 @@ pub(super) fn require_node(tls: &Tls, certificate: Option<&Certificate>) -> io::
         (Some(certificate), Servers::Node) if is_valid_for(certificate, NODE_NAME) => return Ok(()),
         (Some(_), Servers::Node) => format!("the DNS name {NODE_NAME}"),
         (Some(certificate), _) if may_be_client_only || certificate.is_for_servers() => return Ok(()),
-        (Some(_), _) => "a host, and the extended key usage serverAuth".to_owned(),
+        (Some(_), _) => "a host in subjectAltName and the extended key usage serverAuth".to_owned(),
     };
     Err(refused(format!("the peer's certificate is not a node certificate (expected {expected})")))
 }

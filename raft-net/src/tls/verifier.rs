@@ -59,7 +59,7 @@ impl Verifier {
                 format!("{tls}: the other end must use the private key that matches its certificate")
             }
             None if error.kind() == io::ErrorKind::UnexpectedEof => {
-                "the other end aborted the TLS handshake; it may not use TLS".to_owned()
+                "the other end aborted the TLS handshake; it might not have TLS enabled".to_owned()
             }
             _ => return error,
         };

@@ -82,7 +82,7 @@ pub enum CodecError {
         expected: u32,
     },
     /// The length of the frame's head or tail differs from the length in the header.
-    #[error("{what}: frame {part} of {found} bytes (expected {expected})")]
+    #[error("{what}: frame {part} is {found} bytes long (expected {expected})")]
     Length {
         /// The kind of message.
         what: &'static str,

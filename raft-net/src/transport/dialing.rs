@@ -101,7 +101,8 @@ async fn within<T>(
     address: &str,
     step: impl Future<Output = io::Result<T>>,
 ) -> Result<T, ConnectionError> {
-    let late = |_elapsed| Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer within {limit:?}")));
+    let late =
+        |_elapsed| Err(io::Error::new(io::ErrorKind::TimedOut, format!("no response within {limit:?}")));
     let result = timeout(limit, step).await.unwrap_or_else(late);
     result.map_err(|source| ConnectionError::Connect { address: address.to_owned(), source })
 }

@@ -31,12 +31,14 @@ pub enum ConnectionError {
     #[error("the peer closed the connection")]
     Closed,
     /// This node closed the connection, because a newer connection replaced it or the peer was removed.
-    #[error("closed by this node: a newer connection replaced it, or the peer is no longer a member")]
+    #[error(
+        "this node closed the connection: a newer connection replaced it, or the peer is no longer a member"
+    )]
     Superseded,
     /// This node closed the connection because too many handshakes were pending, and this one was the oldest.
     #[error(
-        "closed by this node: too many connections without a handshake (allowed {allowed} at a time); find out \
-         which programs connect to this port"
+        "this node closed the connection: too many connections are waiting for a handshake (the limit is \
+         {allowed}); find out which programs connect to this port"
     )]
     TooManyHandshakes {
         /// Maximum number of pending handshakes.

@@ -147,7 +147,10 @@ impl FramedStream {
 
     /// Waits until the connection ends. The peer must not send anything on it. Cancel-safe.
     pub(crate) async fn ended(&mut self) -> ConnectionError {
-        let unexpected = ConnectionError::Unexpected { found: "byte", expected: "no data on this lane" };
+        let unexpected = ConnectionError::Unexpected {
+            found: "byte",
+            expected: "no data from the peer on this one-way connection",
+        };
         if !self.inbox.is_empty() {
             return unexpected;
         }

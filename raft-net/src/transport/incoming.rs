@@ -163,7 +163,7 @@ fn log_refusal(shared: &Shared, remote: &str, error: &ConnectionError) {
 fn log_objection(shared: &Shared, remote: &str, objection: &Refused) {
     match shared.is_new(&greetings_of(objection.sender.id), objection.to_string()) {
         true => {
-            tracing::warn!(%remote, %objection, "accepted a discovery handshake from a node whose messages would be refused")
+            tracing::warn!(%remote, %objection, "accepted a discovery handshake, but Raft messages from the same peer would be refused")
         }
         false => tracing::trace!(%remote, %objection, "accepted a greeting again"),
     }

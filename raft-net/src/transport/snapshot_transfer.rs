@@ -45,7 +45,7 @@ enum TransferError {
     Sink { doing: &'static str, source: io::Error },
     #[error("the receiver rejected the snapshot")]
     Refused,
-    #[error("the receiver gave up; see its log for the reason")]
+    #[error("the receiver aborted the snapshot transfer; see the receiver's log for the reason")]
     GivenUp,
 }
 

@@ -88,7 +88,11 @@ async fn a_length_over_the_limit_is_refused_before_the_handshake() {
     scene
         .check(
             caller,
-            &["incoming connection refused", "byte 4", "frame head of 4294967295 bytes (allowed 65536)"],
+            &[
+                "incoming connection refused",
+                "byte 4",
+                "frame head of 4294967295 bytes exceeds the limit of 65536 bytes",
+            ],
         )
         .await;
 }
@@ -214,7 +218,7 @@ async fn a_new_connection_closes_the_one_that_has_waited_longest_for_its_handsha
     let (mut identified, _) =
         Raw::call(&wires.network, "n1:1", &local(3).hello(Lane::Control, Some(id(1)))).await;
     oldest.closed().await;
-    traces.assert_once(&["incoming connection refused", "allowed 2 at a time"]);
+    traces.assert_once(&["incoming connection refused", "(the limit is 2)"]);
     // `identified` has completed its handshake, so only `older` is still pending. One more connection fits
     // within the limit without evicting `older`.
     let _newer = connect().await;

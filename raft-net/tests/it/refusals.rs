@@ -107,7 +107,7 @@ async fn a_node_sends_nothing_to_a_peer_that_should_have_refused_it() {
     let other = ClusterId(0xc2);
     for (answering, said) in [
         (Local { node_id: id(7), ..local(2) }, "expects node 0000000000000002".to_owned()),
-        (Local { cluster_id: Some(other), ..local(2) }, format!("receiver to cluster {other}")),
+        (Local { cluster_id: Some(other), ..local(2) }, format!("receiver belongs to cluster {other}")),
     ] {
         let traces = Traces::record();
         let wires = Wires::default();

@@ -171,9 +171,8 @@ fn an_intact_file_under_the_name_of_another_snapshot_is_refused() {
     let store = Store::open(&fs);
     let damaged = store.report.damaged[0].to_string();
     assert!(
-        damaged.contains(
-            "found a snapshot of entry 10@1 with 3 members configured at index 1 (expected entry 20@2"
-        ),
+        damaged
+            .contains("found a snapshot of entry 10@1 with 3 members as of log index 1 (expected entry 20@2"),
         "{damaged}"
     );
 }

@@ -159,7 +159,7 @@ fn a_failing_or_panicking_view_publishes_nothing_and_leaves_no_file() {
     let mut store = Store::open(&fs);
     store.create(10);
     let views: [(Box<dyn SnapshotView>, &str); 2] =
-        [(Box::new(Failing), "the view fails"), (Box::new(Panicking), "panic: the view panics")];
+        [(Box::new(Failing), "the view fails"), (Box::new(Panicking), "panicked: the view panics")];
     for (view, expected) in views {
         store.files.create(meta_at(20), view);
         let event = only(store.run());

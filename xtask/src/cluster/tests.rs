@@ -40,7 +40,7 @@ fn an_invalid_cluster_file_is_reported_and_not_changed() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("cluster.json"), "{").unwrap();
     let error = Cluster::load(dir.path()).unwrap_err().to_string();
-    assert!(error.contains("cluster.json is not a cluster file"), "{error}");
+    assert!(error.contains("cluster.json is not a valid cluster state file"), "{error}");
     assert_eq!(fs::read_to_string(dir.path().join("cluster.json")).unwrap(), "{");
 }
 

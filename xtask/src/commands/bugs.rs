@@ -47,9 +47,9 @@ The files `tests/seeded-bugs.txt` of raft-core, raft-log and raft-snapshot descr
 simulator then runs seeds from 0 on until a check fails. If the bug is in a store, the simulation uses the real stores.
 
 * *Noticed by* is the rule that was broken, see `raft_core::testing::rules::Rule`.
-* *Seeds* is the number of seeds until then.
+* *Seeds* is the number of seeds that the simulator ran to detect the bug.
 * *Steps* is the length of the shortest execution that breaks a rule. `cargo xtask explore` finds it for some bugs. Most others need
-  leases, snapshots, damage or time, which the exploration does not cover.
+  leases, snapshots, corruption or time, which the exploration does not cover.
 
 ";
 
@@ -87,7 +87,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let stale = results.iter().filter(|result| result.needed_search).count();
     if args.quick && stale > 0 {
         println!(
-            "{stale} bugs were missed by their recorded seeds: update the seeds with cargo xtask bugs --table {TABLE}"
+            "{stale} seeded bugs were not detected with their recorded simulator seeds: update the seeds with \
+             cargo xtask bugs --table {TABLE}"
         );
     }
     let missed: Vec<_> = results.iter().filter(|result| !result.is_noticed()).collect();
@@ -103,7 +104,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         println!("{}: not detected by {by}. {}", bug.name, bug.rule);
     }
     let noticed = results.len() - missed.len();
-    println!("{noticed} of {} seeded bugs noticed, {:.0} s", results.len(), began.elapsed().as_secs_f64());
+    println!("detected {noticed} of {} seeded bugs in {:.0} s", results.len(), began.elapsed().as_secs_f64());
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -137,7 +138,7 @@ fn hunt<'a>(copy: &Copy, planted: &'a Planted, first: Option<u64>, seeds: u64) -
         None => None,
         Some(bounds) => {
             let explored = copy.program("explore", planted).arg("--quiet").args(bounds).output();
-            let explored = explored.context("cannot start the exploration")?;
+            let explored = explored.context("cannot start the `explore` binary")?;
             // The exploration prints one numbered line for each step.
             let text = String::from_utf8_lossy(&explored.stdout).into_owned();
             let number = |line: &str| line.trim_start().split_once(". ")?.0.parse::<usize>().ok();
@@ -166,8 +167,8 @@ fn describe(results: &[BugResult<'_>]) -> String {
     let explored = results.iter().filter(|result| result.steps.is_some()).count();
     _ = writeln!(
         text,
-        "\n{noticed} of {} noticed, {} by the simulator: half of them within {} seeds, 95 of 100 within {}. Exploration finds \
-         {explored}.",
+        "\nDetected {noticed} of {} bugs. The simulator found {} (50% within {} seeds, 95% within {} seeds), and \
+         exploration found {explored}.",
         results.len(),
         seeds.len(),
         at(50),

@@ -21,7 +21,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     if help::is_requested(&args.arguments) {
         println!(
-            "{}With --tested first, the nodes run the test build instead of the release build.",
+            "{}If the first argument is --tested, the nodes run the test build instead of the release build.",
             help::CHAOS
         );
         return Ok(ExitCode::SUCCESS);

@@ -92,7 +92,7 @@ impl ClientArgs {
         let client = |name: &String| {
             CLIENTS.iter().find(|client| client.name == name).with_context(|| {
                 let names: Vec<_> = CLIENTS.iter().map(|client| client.name).collect();
-                format!("no client {name}: choose from {}", names.join(", "))
+                format!("unknown client {name}: choose from {}", names.join(", "))
             })
         };
         names.iter().map(client).collect()

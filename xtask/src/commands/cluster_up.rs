@@ -101,8 +101,9 @@ fn plan(args: &Args, lock: &Lock) -> Result<Cluster> {
     }
     if existing.served || existing.any_running() {
         bail!(
-            "{} already contains a cluster at {}: omit --nodes and --base-port to start it, choose another --dir, or \
-             remove it and its data with cargo xtask cluster-down --wipe{}",
+            "{} already contains a cluster at {}. To start that cluster, omit --nodes and --base-port. To create \
+             a new cluster, choose another --dir, or remove the existing cluster and its data with cargo xtask \
+             cluster-down --wipe{}",
             command::shown(lock.dir()),
             existing.endpoints(),
             args.location.flag()

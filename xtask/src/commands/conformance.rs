@@ -72,7 +72,11 @@ impl Sources {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         command::run(Command::new(scripts.join("install.sh")).arg("kubernetes-source").current_dir(dir))?;
         let sources = Self(dir.join("kubernetes-source"));
-        ensure!(sources.0.exists(), "the sources are missing: see {}.log", command::shown(&sources.0));
+        ensure!(
+            sources.0.exists(),
+            "cannot install the Kubernetes sources: see {}.log",
+            command::shown(&sources.0)
+        );
         let server = sources.package("storage/etcd3/testserver").join("test_server.go");
         fs::copy(scripts.join("kubernetes_server.go"), &server)
             .with_context(|| format!("cannot write {}", server.display()))?;
@@ -117,7 +121,8 @@ fn tests_in(directory: &Path, files: &str) -> Result<Vec<String>> {
     }
     ensure!(
         !names.is_empty(),
-        "{} has no tests in *{files}: adapt this command to its layout",
+        "{} has no tests in files matching *{files}: update this xtask command for the current Kubernetes source \
+         layout",
         directory.display()
     );
     names.sort();

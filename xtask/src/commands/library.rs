@@ -32,16 +32,22 @@ pub(crate) fn run() -> Result<ExitCode> {
     let guide = fs::read_to_string(root.join("docs/library.md")).context("cannot read docs/library.md")?;
     let dependencies = blocks(&guide, "toml Cargo.toml").concat();
     let code = blocks(&guide, "rust src/main.rs");
-    let program = code.first().context("docs/library.md has no program")?;
+    let program = code.first().context("docs/library.md has no `rust src/main.rs` code block")?;
     let lines = program.lines().count();
-    ensure!(lines <= MAX_LINES, "the program has {lines} lines (expected at most {MAX_LINES})");
+    ensure!(
+        lines <= MAX_LINES,
+        "the example in docs/library.md has {lines} lines, but the limit is {MAX_LINES}"
+    );
 
     let bank =
         Crate::new("bank", &dependencies.replace("REPOSITORY", &format!("file://{}", root.display())))?;
     fs::write(bank.dir.join("src/main.rs"), program)?;
     command::run(&mut bank.cargo(["build"]))?;
     let crates = bank.count_dependencies()?;
-    ensure!(crates <= MAX_CRATES, "the program builds {crates} crates (expected at most {MAX_CRATES})");
+    ensure!(
+        crates <= MAX_CRATES,
+        "the example in docs/library.md builds {crates} crates, but the limit is {MAX_CRATES}"
+    );
     survive_a_killed_leader(&bank)?;
     share_a_port(&dependencies)?;
 
@@ -49,20 +55,25 @@ pub(crate) fn run() -> Result<ExitCode> {
     continue_after_disasters(&bank)?;
 
     let second = blocks(&guide, "rust src/main.rs of version 2");
-    upgrade_under_load(&bank, second.first().context("docs/library.md has no version 2")?)?;
+    upgrade_under_load(
+        &bank,
+        second.first().context("docs/library.md has no code block for version 2 of the example")?,
+    )?;
     ensure!(
         second.iter().any(|block| block.contains("#[test]")),
-        "docs/library.md has no simulation of the upgrade"
+        "docs/library.md has no simulation test for the upgrade"
     );
     fs::write(bank.dir.join("src/main.rs"), second.join("\n"))?;
     command::run(bank.cargo(["test"]).env("RUST_BACKTRACE", "0"))?;
 
-    ensure!(code.iter().any(|block| block.contains("#[test]")), "docs/library.md has no simulation");
+    ensure!(code.iter().any(|block| block.contains("#[test]")), "docs/library.md has no simulation test");
     fs::write(bank.dir.join("src/main.rs"), code.join("\n"))?;
     command::run(bank.cargo(["test"]).env("RUST_BACKTRACE", "0"))?;
     println!(
-        "library: {lines} lines, {crates} crates; {PAYMENTS} payments applied once each across a killed leader, and across an upgrade; \
-         the last release, a backup and a recovery keep the state; three replicas share their application's port"
+        "library: the example has {lines} lines and builds {crates} crates. {PAYMENTS} payments were each \
+         applied exactly once across a leader failover and across an upgrade. The state survived a mixed cluster \
+         with the last release, a backup restore and disaster recovery. Three replicas shared their application's \
+         port."
     );
     Ok(ExitCode::SUCCESS)
 }
@@ -154,9 +165,11 @@ fn extended(program: &str, guide: &str) -> Result<String> {
     for (label, before) in
         [("rust in the match", "            _ => "), ("rust before the start", "    let started = ")]
     {
-        let at = program
-            .find(before)
-            .with_context(|| format!("the program has no insertion point for `{label}`"))?;
+        let at = program.find(before).with_context(|| {
+            format!(
+                "cannot find where to insert the code block `{label}` into the example in docs/library.md"
+            )
+        })?;
         program.insert_str(at, &blocks(guide, label).concat());
     }
     Ok(program)
@@ -272,7 +285,7 @@ fn upgrade_under_load(bank: &Crate, source: &str) -> Result<()> {
     let refusal = String::from_utf8_lossy(&refusal.stderr);
     ensure!(
         refusal.contains("this binary is at version 1"),
-        "the old program did not refuse to start: {refusal}"
+        "the old binary should have refused to start with a version error, but printed: {refusal}"
     );
     Ok(())
 }
@@ -316,7 +329,7 @@ impl Replica {
     }
 
     fn answer(&self) -> Result<String> {
-        self.answers.recv_timeout(ANSWER_TIMEOUT).context("the program did not respond")
+        self.answers.recv_timeout(ANSWER_TIMEOUT).context("the example program did not respond")
     }
 
     fn ask(&mut self, line: &str) -> Result<String> {

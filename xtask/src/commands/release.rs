@@ -51,7 +51,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     // Check for missing tools up front, because the build takes minutes.
     ensure!(
         !has_package || package::is_possible(),
-        "the package needs dpkg: use Debian, or add --without package"
+        "cannot build the Debian package without dpkg: use Debian, or add --without package"
     );
     if has_images {
         let docker = Command::new("docker").arg("info").stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -70,7 +70,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         let package = package::for_users(&programs)?;
         installation::copy(
             &package,
-            &unfinished.join(package.file_name().context("the package has no name")?),
+            &unfinished.join(package.file_name().context("the package path has no file name")?),
         )?;
     }
     if has_images {

@@ -69,7 +69,9 @@ fn without_obsolete(args: &Args) -> Args {
 
 fn run(program: &str, help: &str, args: &Args) -> Result<ExitCode> {
     if help::is_requested(&args.arguments) {
-        println!("{help}\nWith --bug NAME first, the program contains that seeded bug.");
+        println!(
+            "{help}\nIf the arguments start with --bug NAME, the program runs with that seeded bug enabled."
+        );
         return Ok(ExitCode::SUCCESS);
     }
     match args.arguments.split_first() {

@@ -28,9 +28,13 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         violations += findings.len();
     }
     if violations > 0 {
-        eprintln!("tidy: {violations} violations of {} rules in {} files", RULES.len(), tree.files.len());
+        eprintln!(
+            "tidy: found {violations} violations (checked {} rules in {} files)",
+            RULES.len(),
+            tree.files.len()
+        );
         return Ok(ExitCode::FAILURE);
     }
-    eprintln!("tidy: {} rules hold in {} files", RULES.len(), tree.files.len());
+    eprintln!("tidy: no violations (checked {} rules in {} files)", RULES.len(), tree.files.len());
     Ok(ExitCode::SUCCESS)
 }

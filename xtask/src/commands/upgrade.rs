@@ -60,13 +60,15 @@ pub(crate) fn run(from: Release, new: &Path) -> Result<ExitCode> {
     let programs = Programs { old: &release::build(from.commit(), &dir)?, new };
     let failed = |what: &str| format!("{what} (logs in {})", command::shown(&dir));
     test(&dir, programs).with_context(|| failed("upgrade"))?;
-    trial::test(&dir, from, programs, Flags::Kvd).with_context(|| failed("trial under kvd run"))?;
+    trial::test(&dir, from, programs, Flags::Kvd)
+        .with_context(|| failed("the --upgrade-trial test failed with `kvd run`"))?;
     if from.has_flags_of_etcd() {
-        trial::test(&dir, from, programs, Flags::Etcd).with_context(|| failed("trial under kvd etcd"))?;
+        trial::test(&dir, from, programs, Flags::Etcd)
+            .with_context(|| failed("the --upgrade-trial test failed with `kvd etcd`"))?;
         trial::test_new_directories(&dir, from, programs)
-            .with_context(|| failed("new directories of kvd etcd"))?;
+            .with_context(|| failed("the test of new data directories created by `kvd etcd` failed"))?;
     }
-    println!("the upgrade from {0}, and the rollback of a trial upgrade to {0}, passed", from.commit());
+    println!("tests passed: upgrade from {0}, and rollback to {0} during a trial upgrade", from.commit());
     Ok(ExitCode::SUCCESS)
 }
 
@@ -109,7 +111,8 @@ fn check_cluster(nodes: &Nodes, programs: Programs<'_>, data: &Data, written: &[
 /// a new leader.
 fn replace_nodes(nodes: &mut Nodes, writers: &Writers, program: Program<'_>) -> Result<()> {
     let write_under = |nodes: &Nodes, leader: usize, when: &str| {
-        let what = format!("all writers succeed at all nodes while n{} leads {when} its restart", leader + 1);
+        let what =
+            format!("all writers succeed on all nodes with n{} as leader ({when} its restart)", leader + 1);
         eprintln!("waiting until {what}");
         until(&what, || {
             nodes.move_leader(leader)?;

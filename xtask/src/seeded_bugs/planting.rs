@@ -32,7 +32,8 @@ impl Compact {
         };
         let [at] = found[..] else {
             let what = format!(
-                "{}: found this code {} times (expected once); update the edit, or add context",
+                "{}: the code to replace occurs {} times, but must occur exactly once; update the edit, or add \
+                 context lines",
                 edit.file,
                 found.len()
             );

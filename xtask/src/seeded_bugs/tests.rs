@@ -45,7 +45,7 @@ fn an_edit_whose_code_is_missing_or_not_unique_is_reported_with_its_line() {
     for (source, times) in [("fn f() {}", 0), (&SOURCE.repeat(2), 2)] {
         let fault = plant(source, &edits(&bugs)).unwrap_err();
         assert_eq!(fault.line, 5);
-        assert!(fault.what.contains(&format!("found this code {times} times")), "{}", fault.what);
+        assert!(fault.what.contains(&format!("to replace occurs {times} times")), "{}", fault.what);
     }
 }
 

@@ -33,12 +33,13 @@ pub(crate) fn workspace_members(tree: &Tree) -> Vec<Finding> {
         ));
     }
     for name in found.difference(&expected) {
-        let what = format!("{name} is a new crate; make it a module of an existing crate");
+        let what =
+            format!("{name} is not on the list of allowed crates; make it a module of an existing crate");
         findings.push(Finding::new("Cargo.toml", 1, what));
     }
     for package in &tree.packages {
         if tree.manifest(package) != format!("{}/Cargo.toml", package.name) {
-            let what = format!("crate {0} is in another directory; move it to {0}/", package.name);
+            let what = format!("crate {0} is in the wrong directory; move it to {0}/", package.name);
             findings.push(Finding::new(&tree.manifest(package), 1, what));
         }
     }
@@ -61,7 +62,8 @@ pub(crate) fn crate_edges(tree: &Tree) -> Vec<Finding> {
                     format!("{} must not depend on {name}; move the shared code to raft-core", package.name);
                 findings.push(at_dependency(tree, package, name, what));
             } else if package.name == "kv-client" && name == "raft-net" && whole_net {
-                let what = "kv-client may use only the framing of raft-net; disable its default features";
+                let what = "kv-client may use only raft-net's framing code; disable raft-net's default features and its \
+                     `transport` feature";
                 findings.push(at_dependency(tree, package, name, what));
             }
         }
@@ -75,7 +77,7 @@ pub(crate) fn core_dependencies(tree: &Tree) -> Vec<Finding> {
     let always = core.dependencies.iter().filter(|dependency| !dependency.is_dev() && !dependency.optional);
     let foreign = always.filter(|dependency| !CORE_DEPENDENCIES.contains(&dependency.name.as_str()));
     let finding = |name: &str| {
-        let what = format!("raft-core depends on {name} without any feature; make it optional");
+        let what = format!("raft-core depends on {name} unconditionally; make the dependency optional");
         at_dependency(tree, core, name, what)
     };
     foreign.map(|dependency| finding(&dependency.name)).collect()
@@ -95,8 +97,9 @@ pub(crate) fn core_features(tree: &Tree) -> Vec<Finding> {
     }
     let testing = enabled(core, "testing");
     if let Some(runtime) = ["node", "tokio", "dep:tokio"].iter().find(|runtime| testing.contains(*runtime)) {
-        let what =
-            format!("feature testing enables {runtime}; the simulator must work without an async runtime");
+        let what = format!(
+            "the `testing` feature enables {runtime}, but the simulator must work without an async runtime"
+        );
         findings.push(Finding::new(&manifest, 1, what));
     }
     findings

@@ -15,14 +15,14 @@ pub(crate) fn changelog(tree: &Tree) -> Vec<Finding> {
         return vec![Finding::new(
             path,
             1,
-            "is missing; create it, newest release first, with a section Unreleased",
+            "is missing; create it with an Unreleased section, followed by the releases, newest first",
         )];
     };
     let unreleased = |line: &str| line.starts_with("## ") && line.contains("Unreleased");
     if file.text.lines().any(unreleased) {
         return Vec::new();
     }
-    vec![Finding::new(path, 1, "has no section Unreleased; add one at the top")]
+    vec![Finding::new(path, 1, "has no Unreleased section; add one at the top")]
 }
 
 /// The decision records follow one naming scheme, and the index lists them.
@@ -81,7 +81,8 @@ pub(crate) fn architecture(tree: &Tree) -> Vec<Finding> {
         for (module, source) in modules(tree, &package.name) {
             if !rows(&section).contains_key(&module) {
                 let what = format!(
-                    "ARCHITECTURE.md does not name `{module}` under {}; add it to a layer",
+                    "ARCHITECTURE.md does not list the module `{module}` under {}; add the module to that \
+                     crate's layer table",
                     package.name
                 );
                 findings.push(Finding::new(&source, 1, what));

@@ -67,8 +67,8 @@ fn cycles(tree: &Tree, root: &str) -> Vec<Finding> {
         {
             let (from, to, other) = (from.join("::"), to.join("::"), other.join("::"));
             let what = format!(
-                "{from} and {other} use each other, through this import of {to}; move what both need to a \
-                 module of its own"
+                "this import of {to} creates a dependency cycle between {from} and {other}; move the shared code \
+                 to a separate module"
             );
             findings.push(Finding::new(path, *line, what));
         }

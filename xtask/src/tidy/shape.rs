@@ -15,7 +15,9 @@ pub(crate) fn lexes(tree: &Tree) -> Vec<Finding> {
 pub(crate) fn file_length(tree: &Tree) -> Vec<Finding> {
     let lengths = tree.rust().map(|(file, _)| (file, file.text.lines().count()));
     let long = lengths.filter(|(_, lines)| *lines > MAX_FILE_LINES);
-    let what = |lines| format!("{lines} lines (at most {MAX_FILE_LINES}); split it into smaller modules");
+    let what = |lines| {
+        format!("has {lines} lines, but the limit is {MAX_FILE_LINES}; split the file into smaller modules")
+    };
     long.map(|(file, lines)| Finding::new(&file.path, MAX_FILE_LINES + 1, what(lines))).collect()
 }
 
@@ -28,7 +30,8 @@ pub(crate) fn function_length(tree: &Tree) -> Vec<Finding> {
             let lines = function.through - function.from + 1;
             if lines > MAX_FUNCTION_LINES {
                 let what = format!(
-                    "{} has {lines} lines (at most {MAX_FUNCTION_LINES}); split it into smaller functions",
+                    "{} has {lines} lines, but the limit is {MAX_FUNCTION_LINES}; split the function into \
+                     smaller functions",
                     function.name
                 );
                 findings.push(Finding::new(&file.path, function.from, what));
@@ -41,6 +44,7 @@ pub(crate) fn function_length(tree: &Tree) -> Vec<Finding> {
 /// Every file except tests starts with module documentation.
 pub(crate) fn module_doc(tree: &Tree) -> Vec<Finding> {
     let silent = tree.rust().filter(|(file, rust)| !rust.is_test && !file.text.starts_with("//!"));
-    let what = "does not start with //!; describe its purpose and its invariants";
+    let what =
+        "does not start with a //! comment; add one that describes the module's purpose and invariants";
     silent.map(|(file, _)| Finding::new(&file.path, 1, what)).collect()
 }

@@ -27,7 +27,8 @@ fn check(path: &str, text: &str) -> Vec<Finding> {
         }
         for line in &block[..block.len() - 1] {
             if !line.code.ends_with("&&") && !line.code.ends_with('\\') {
-                let what = "this block changes files, and continues if this line fails; end the line with &&";
+                let what = "this shell block modifies files and would keep running if this line failed; end the line \
+                     with &&";
                 findings.push(Finding::new(path, line.number, what));
             }
         }

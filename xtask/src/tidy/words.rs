@@ -28,12 +28,12 @@ const BANNED_CODE: [BannedCode; 3] = [
     BannedCode {
         scope: Scope::Everywhere,
         sequences: &[&["#", "[", "ignore"]],
-        instead: "make it run, or remove it",
+        instead: "enable the test, or remove it",
     },
     BannedCode {
         scope: Scope::Everywhere,
         sequences: &[&["#", "[", "should_panic"]],
-        instead: "compare the returned error",
+        instead: "assert on the returned error instead",
     },
     BannedCode {
         scope: Scope::Library,
@@ -69,7 +69,8 @@ pub(crate) fn unsafe_lint(tree: &Tree) -> Vec<Finding> {
                 &file.path,
                 line,
                 format!(
-                    "names the lint unsafe_code; write safe code, because only {UNSAFE_FILE} may switch it off"
+                    "mentions the `unsafe_code` lint, which only {UNSAFE_FILE} may disable; use safe code \
+                     instead"
                 ),
             ));
         }

@@ -357,7 +357,7 @@ fn tidy(files: &Files) -> Outcome {
 
 #[test]
 fn a_workspace_without_violations_passes() {
-    tidy(&clean()).exits_with(0).says(&["rules hold"]);
+    tidy(&clean()).exits_with(0).says(&["no violations"]);
 }
 
 #[test]

@@ -134,7 +134,8 @@ impl<'a> Reader<'a> {
             };
             match error.downcast_ref().map(|refused: &Refused| refused.status) {
                 Some(StatusCode::NOT_FOUND) => bail!(
-                    "{node} runs a release of kvd before 0.1.5: upgrade it, or use kvctl get --prefix and watch --rev"
+                    "{node} runs a kvd release older than 0.1.5: upgrade the node, or use kvctl get --prefix and \
+                     watch --rev"
                 ),
                 Some(status) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
                     return Err(error);

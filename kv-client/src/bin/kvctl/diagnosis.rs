@@ -96,8 +96,8 @@ pub(crate) async fn diagnose(client: &Client, global: &Global) -> String {
     remedy(&ask_all(&client, global).await)
 }
 
-const CHECK_CREDENTIALS: &str = "The server is reachable, but TLS or the login fails. Check the --tls-* options \
-    and the credentials. For an expired certificate, see \"A certificate or an authority has expired\" in troubleshooting.md.";
+const CHECK_CREDENTIALS: &str = "The server is reachable, but TLS or authentication failed. Check the --tls-* options and the credentials. \
+     For an expired certificate, see \"A certificate or an authority has expired\" in troubleshooting.md.";
 
 const CHECK_NODE_NAME: &str = "The node's certificate lacks the DNS name node.kvd. Add --tls-verify-host to verify \
     its host name instead, or reissue the certificate with node.kvd.";
@@ -147,8 +147,9 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
         let advice = if answers().any(|status| status.leader_id.is_some()) {
             "a reachable node still reports a leader, so try again"
         } else {
-            "restart the nodes that have stopped (the end of a node's log shows why); if nodes or their data are \
-             permanently lost, rather than just unreachable from this machine, see kvd recover --help"
+            "restart the nodes that have stopped (the end of a node's log shows why it stopped). If nodes or \
+             their data are permanently lost, rather than just unreachable from this machine, see kvd recover \
+             --help"
         };
         return format!(
             "a majority of the {} voters must be running, but there is no response from {}: {advice}",
@@ -172,8 +173,8 @@ pub(crate) fn remedy(asked: &[StatusResult]) -> String {
             format!("{} is the leader: try again, or use a longer --timeout", printable(&leader.name))
         }
         (None, None) => {
-            "a quorum of voters is running, but there is no leader: try again; if that does not help, \
-         check that they can reach each other's peer addresses"
+            "a quorum of voters is running, but there is no leader. Try again. If that does not help, check that \
+             the voters can reach each other's peer addresses"
                 .to_owned()
         }
     }

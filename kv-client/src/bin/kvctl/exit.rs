@@ -40,8 +40,8 @@ pub(crate) struct ConditionsFailed;
 /// store's revision after the transaction.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the transaction ran at revision {0}, but only the first keys of a prefix are shown: \
-     read all keys with kvctl get --prefix --rev"
+    "the transaction ran at revision {0}, but the output of get --prefix was truncated: read all keys with kvctl \
+     get --prefix --rev"
 )]
 pub(crate) struct MoreKeys(pub(crate) u64);
 
@@ -72,7 +72,9 @@ pub(crate) struct NoSuchMember {
 
 /// The cluster has made the change, but the member has not caught up within the timeout.
 #[derive(Debug, thiserror::Error)]
-#[error("not finished within {within:?}; the change continues in the background: {stands}")]
+#[error(
+    "the membership change has not finished within {within:?}, but continues in the background: {stands}"
+)]
 pub(crate) struct NotFinished {
     pub(crate) within: Duration,
     pub(crate) stands: String,
@@ -85,7 +87,7 @@ pub(crate) struct TrialContinues(pub(crate) String);
 
 /// A condition or an operation of a transaction is invalid.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot read \"{0}\": see kvctl txn --help")]
+#[error("invalid condition or operation \"{0}\": see kvctl txn --help")]
 pub(crate) struct InvalidStep(pub(crate) String);
 
 /// The transaction on standard input is invalid.
@@ -270,11 +272,11 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
 const fn node_hint(problem: &Problem) -> Option<&'static str> {
     match problem {
         Problem::Refused(Refusal::MembersUnchanged(ChangeRefusal::QuorumAtRisk { .. })) => Some(
-            "first restart the voters that do not answer, or remove or replace those that are permanently lost; --force \
-             makes the change anyway",
+            "first restart the unresponsive voters. If a voter is permanently lost, remove or replace it. To \
+             make the change anyway, use --force",
         ),
         Problem::Refused(Refusal::Access(AccessError::NoUser)) => {
-            Some("log in with --user NAME and --password-file FILE; --etcdctl reads ETCDCTL_USER")
+            Some("log in with --user NAME and --password-file FILE, or set ETCDCTL_USER and pass --etcdctl")
         }
         _ => None,
     }

@@ -1,11 +1,17 @@
 //! Suggests the `kvctl` equivalent when a user types an `etcdctl` command or option.
 
 const HINTS: &[(&str, &str)] = &[
-    ("--cacert", "use --tls-ca, and --tls-verify-host for etcd certificates. --etcdctl reads ETCDCTL_CACERT"),
-    ("--cert", "use --tls-cert. --etcdctl reads ETCDCTL_CERT"),
-    ("--key", "use --tls-key. --etcdctl reads ETCDCTL_KEY"),
-    ("--insecure-skip-tls-verify", "--etcdctl reads ETCDCTL_INSECURE_SKIP_TLS_VERIFY"),
-    ("--password", "use --password-file, or type the password. --etcdctl reads ETCDCTL_PASSWORD"),
+    (
+        "--cacert",
+        "use --tls-ca (add --tls-verify-host for etcd certificates), or set ETCDCTL_CACERT and pass --etcdctl",
+    ),
+    ("--cert", "use --tls-cert, or set ETCDCTL_CERT and pass --etcdctl"),
+    ("--key", "use --tls-key, or set ETCDCTL_KEY and pass --etcdctl"),
+    ("--insecure-skip-tls-verify", "set ETCDCTL_INSECURE_SKIP_TLS_VERIFY and pass --etcdctl"),
+    (
+        "--password",
+        "use --password-file, type the password at the prompt, or set ETCDCTL_PASSWORD and pass --etcdctl",
+    ),
     ("--command-timeout", "use --timeout"),
     ("--dial-timeout", "use --timeout"),
     ("--cluster", "kvctl status shows all members"),
@@ -15,13 +21,13 @@ const HINTS: &[(&str, &str)] = &[
     ("--prev-kv", "kvctl history KEY shows the earlier versions"),
     ("--peer-urls", "use --peer HOST:PORT"),
     ("endpoint", "use kvctl status or kvctl health"),
-    ("alarm", "kvctl doctor names each problem; etcdctl alarm works too"),
+    ("alarm", "use kvctl doctor to list problems; etcdctl alarm also works with kvd"),
     ("check", "use kvctl doctor or kvctl bench"),
     ("compaction", "use kvctl compact"),
     ("defrag", "kvd needs no defragmentation"),
     ("move-leader", "use kvctl leader move"),
     ("make-mirror", "use kvctl import --from-etcd"),
-    ("version", "use kvctl --version, or kvctl member list for the nodes"),
+    ("version", "use kvctl --version, or kvctl member list for the version of each node"),
     ("timetolive", "use kvctl lease list or kvctl lease keys"),
     ("keep-alive", "use kvctl lease renew --keep"),
     ("grant-permission", "use kvctl role allow"),

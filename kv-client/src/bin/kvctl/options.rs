@@ -103,7 +103,7 @@ impl Global {
 pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
     let text = trim(text);
     if text.contains(char::is_whitespace) {
-        return Err("expected HOST:PORT, with commas between several addresses");
+        return Err("expected HOST:PORT; separate multiple addresses with commas");
     }
     if text.is_empty() {
         // `compat::parse` removes empty entries from the list.
@@ -116,7 +116,9 @@ pub(crate) fn endpoint(text: &str) -> Result<String, &'static str> {
     let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains('/'));
     match port.map(|(_, port)| port.parse::<u16>()) {
         Some(Ok(1..)) => Ok(address.to_owned()),
-        _ => Err("expected HOST:PORT; --tls-ca encrypts the connection, and --etcdctl accepts etcdctl URLs"),
+        _ => Err(
+            "expected HOST:PORT. To connect with TLS, use --tls-ca. To use etcdctl-style URLs, pass --etcdctl",
+        ),
     }
 }
 

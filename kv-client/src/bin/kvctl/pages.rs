@@ -140,7 +140,7 @@ pub(crate) async fn whole(mut response: Download<'_>) -> Result<Vec<u8>> {
 pub(crate) async fn next(response: &mut Download<'_>) -> Result<Option<Bytes>> {
     loop {
         let frame = poll_fn(|context| Pin::new(&mut response.body).poll_frame(context));
-        let frame = response.server.wait(frame).await.context("the node stopped sending")?;
+        let frame = response.server.wait(frame).await.context("the node stopped sending data")?;
         match frame.transpose()?.map(|frame| frame.into_data()) {
             None => return Ok(None),
             Some(Ok(data)) => return Ok(Some(data)),

@@ -19,7 +19,8 @@ impl LoginArgs {
         if let Some(user) = self.user.clone().filter(|_| self.credentials.is_none()) {
             if user.contains(':') {
                 return Err(Usage(
-                    "--user takes only the name: put the password into a file for --password-file",
+                    "--user takes only the name: put the password in a file and pass the file with \
+                     --password-file",
                 )
                 .into());
             }
@@ -35,13 +36,13 @@ fn of_user(user: &str, file: Option<&Path>) -> Result<Secret> {
     match file {
         Some(path) => {
             let line = File::open(path).and_then(|file| line(BufReader::new(file)));
-            line.with_context(|| format!("the password file {}", path.display()))
+            line.with_context(|| format!("cannot read the password file {}", path.display()))
         }
         None => {
             let terminal = terminal().map_err(|_none| {
                 Usage("there is no terminal to ask for the password: use --password-file")
             })?;
-            Ok(ask(&terminal, &format!("Password of {user}: "))?)
+            Ok(ask(&terminal, &format!("Password for {user}: "))?)
         }
     }
 }

@@ -38,7 +38,8 @@ pub(crate) fn is_stdin(argument: &OsStr) -> bool {
 pub(crate) fn check_stdin(global: &Global) -> Result<(), Usage> {
     if global.shell.is_some() {
         return Err(Usage(
-            "the shell reads its commands from standard input: use a file (@FILE for a value)",
+            "cannot read data from standard input, because the shell reads its commands from there: use a file \
+             (@FILE for a value)",
         ));
     }
     Ok(())
@@ -75,7 +76,7 @@ fn bounded(input: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > MAX_VALUE_BYTES {
-        bail!("too long for a value (at most {MAX_VALUE_BYTES} bytes)");
+        bail!("the value is too long (the limit is {MAX_VALUE_BYTES} bytes)");
     }
     Ok(bytes)
 }

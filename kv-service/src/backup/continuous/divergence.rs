@@ -70,9 +70,10 @@ pub(super) fn describe(diverged: &[Chain], own: &Chain) -> Option<String> {
         false => "Then move that directory to an archive outside the target, which clears this warning",
     };
     Some(format!(
-        "also has another history of this cluster, up to {}, in {}. Either this cluster runs on older disks and is \
-         missing those writes, or a copy of its disks has used the same target. Stop any copy that is still running, and save \
-         that backup chain to a file with kvd snapshot convert. {advice}",
+        "also has another history of this cluster, up to {}, in {}. Either this cluster was started from \
+         outdated disks and is missing those writes, or a copy of the cluster has backed up to the same target. \
+         Stop any copy that is still running, and save the other history to a file with kvd snapshot convert. \
+         {advice}",
         shown(other.end()),
         other.path
     ))

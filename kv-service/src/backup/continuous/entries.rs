@@ -179,7 +179,7 @@ pub(super) fn load(target: &dyn Target, object: &Object) -> io::Result<Entries> 
         (block.first_index().0 == next).then(|| block.last_index().0 + 1)
     };
     if object.first().and_then(|first| records.iter().try_fold(first, follow)) != Some(object.end.index + 1) {
-        return Err(damaged("its entries do not match its name"));
+        return Err(damaged("the object's log entries do not match its name"));
     }
     Ok(Entries { records, dates, hash })
 }

@@ -180,8 +180,8 @@ impl Health {
         drop(state);
         if is_behind {
             tracing::warn!(
-                "the backup to {target} may be missing this node's last writes; the next leader will upload them, so keep the \
-                 data directories until kvd snapshot verify shows revision {}",
+                "the backup to {target} may be missing this node's last writes until the next leader uploads \
+                 them. Keep the data directories until kvd snapshot verify shows revision {}",
                 journal.revision()
             );
         }
@@ -221,8 +221,8 @@ impl State {
                 "unless a large full backup is in progress, check whether the target is slow or unresponsive"
             }
             false => {
-                "if the leader reports no problem, it is backing up to a different location. Give all nodes one shared directory, or an \
-                 s3:// bucket"
+                "if the leader reports no problem, the leader and this node are using different backup \
+                 locations. Give all nodes one shared directory, or an s3:// bucket"
             }
         };
         Some(format!("{BACKUP_NOTE} {} is {} s behind: {advice}", self.target, lag.as_secs()))

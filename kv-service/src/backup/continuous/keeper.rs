@@ -182,8 +182,9 @@ impl Maintenance<'_> {
 
 fn describe_refusal(error: &io::Error) -> String {
     format!(
-        "still contains expired objects: {error}. Allow the node to delete objects, or set --backup-retention longer than the \
-         target's own expiry rule"
+        "still contains expired objects that could not be deleted: {error}. Allow the node to delete objects. If \
+         the target expires objects itself, you can instead set --backup-retention longer than that expiry \
+         period"
     )
 }
 

@@ -172,8 +172,9 @@ fn predecessor(target: &dyn Target, cluster: &str, stats: &Stats) -> io::Result<
     });
     let Some(other) = others.iter().max_by_key(|other| other.end().time_ms) else { return Ok(None) };
     Ok(Some(format!(
-        "also has the earlier cluster {} with {}, but this cluster started empty. If it has lost its data, restore that \
-         backup with kvd snapshot restore. Otherwise move that directory away, or give this cluster its own target",
+        "also has a backup of the earlier cluster {}, up to {}, but this cluster started empty. If this cluster \
+         has lost its data, restore that backup with kvd snapshot restore. Otherwise move the earlier cluster's \
+         directory out of the target, or give this cluster a separate target",
         other.directory.cluster,
         crate::config::time::shown(other.end())
     )))
@@ -262,7 +263,7 @@ mod tests {
         };
         assert_eq!(run_node_for(MAX_LAG_TIME / 2).await.problem, None);
         let lagging = run_node_for(MAX_LAG_TIME + SAMPLE_INTERVAL).await;
-        assert!(lagging.problem.unwrap().contains("it is backing up to a different location"));
+        assert!(lagging.problem.unwrap().contains("are using different backup locations"));
         let restarted = run_node_for(2 * SAMPLE_INTERVAL).await;
         assert!(restarted.problem.is_some() && restarted.lag > lagging.lag);
     }

@@ -140,7 +140,7 @@ impl Reader<'_> {
             match format::read(file, full.bytes, Keep::Everything, &self.allowance).map(|loaded| loaded.store)
             {
                 Ok(store) if Moment::of(&store, full.end.time_ms) == full.end => Ok(store),
-                Ok(_) => Err(damaged("its index or revision does not match its name")),
+                Ok(_) => Err(damaged("the full backup's log index or revision does not match its name")),
                 Err(ReadError::Io(error)) => Err(error),
                 Err(ReadError::Length) => Err(damaged("invalid backup size")),
                 Err(ReadError::Damaged(reason)) => Err(damaged(&reason)),

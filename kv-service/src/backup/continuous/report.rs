@@ -261,12 +261,13 @@ fn age_problem(last: Option<Moment>, may_be_idle: bool, max_age: Duration, now_m
             "the latest restore point is {seconds} in the future, so its age is unknown: check the clocks"
         )),
         false if may_be_idle => Some(format!(
-            "the age of the backup is unknown: its last write is {seconds} old, and an idle cluster stores nothing before \
-             cluster version 5. kvctl doctor shows whether the backup works"
+            "the age of the backup is unknown: its last write is {seconds} old, but the cluster may just be \
+             idle. Below cluster version 5, an idle cluster uploads nothing. Run kvctl doctor to check whether \
+             the backup works"
         )),
         false => Some(format!(
-            "the latest restore point is {seconds} old (expected at most {limit}): run kvctl doctor, and check that \
-             this is the leader's --backup-to target"
+            "the latest restore point is {seconds} old, but the maximum age is {limit}: run kvctl doctor, and \
+             check that this location is the leader's --backup-to target"
         )),
     }
 }

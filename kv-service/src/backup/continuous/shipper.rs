@@ -244,7 +244,7 @@ impl Shipper<'_> {
         if self.position.as_ref().is_some_and(|old| old.next + 1 < position.next && old.path != position.path)
         {
             tracing::warn!(
-                "the backup target has no space for log entries, so the backup continues with a full backup"
+                "the backup target has no space for log entries, so a new full backup is used in their place"
             );
             self.current = Arc::default();
         }

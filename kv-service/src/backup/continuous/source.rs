@@ -97,7 +97,7 @@ impl ContinuousBackup {
             false => Ok(Some(opened)),
             true if path.is_dir() => Ok(None),
             true => refused(format!(
-                "{} has no continuous backup (expected the value of --backup-to)",
+                "{} has no continuous backup: specify the location that the nodes use for --backup-to",
                 path.display()
             )),
         }
@@ -180,7 +180,7 @@ impl ContinuousBackup {
             if shown_at.get().is_none_or(|time| time.elapsed() >= PROGRESS_INTERVAL) {
                 shown_at.set(Some(Instant::now()));
                 let step = match object.is_full() {
-                    true => format!("loading the full backup of {} MiB with", object.bytes >> 20),
+                    true => format!("loading the full backup ({} MiB) of", object.bytes >> 20),
                     false => "applying the entries up to".to_owned(),
                 };
                 progress(&format!("{step} {} ({} MiB read)", shown(object.end), total.get() >> 20));
@@ -281,8 +281,9 @@ impl ContinuousBackup {
         let others: Vec<_> = source.chains.iter().filter(is_other).collect();
         if !others.is_empty() {
             warnings.push(format!(
-                "the target also has {}. If the selected backup came from a drill, it may lack production writes: pass \
-                 the production cluster's directory instead",
+                "the target also has {}. If the selected backup was written by a test cluster, such as in a \
+                 recovery drill, it may lack production writes. In that case, pass the production cluster's \
+                 directory instead",
                 source.choices(&others, " and ")
             ));
         }
@@ -418,13 +419,12 @@ impl ContinuousBackup {
         replayed
             .problems
             .iter_mut()
-            .for_each(|problem| problem.push_str("; this restore point does not need it"));
+            .for_each(|problem| problem.push_str("; this restore point does not need that object"));
         if let RestorePoint::Time(time_ms) = wanted {
             replayed.moment.time_ms = time_ms;
         }
         if cut.is_some_and(|cut| cut.is_skewed) {
-            let warning =
-                "the leader's and the target's clocks disagreed at that time; using the leader's clock";
+            let warning = "the leader's and the target's clocks disagreed at the requested time; using the leader's clock";
             replayed.problems.push(warning.to_owned());
         }
         Ok(replayed)
@@ -441,8 +441,8 @@ impl ContinuousBackup {
                 Err(self.explain(chain, stopped, RestorePoint::Time(time_ms)))
             }
             Err(TimeLookupError::Undated(first, last)) => refused(format!(
-                "{} has no reliable timestamps between {} and {}, because a clock was wrong or a restart lost them: \
-                 choose a revision from {} to {} with --to-revision",
+                "{} has no reliable timestamps between {} and {}, because a clock was wrong or the timestamps \
+                 were lost in a restart: choose a revision from {} to {} with --to-revision",
                 self.location,
                 Time(first.time_ms),
                 Time(last.time_ms),
@@ -507,12 +507,18 @@ impl ContinuousBackup {
 
     pub(super) fn ambiguous(&self, chains: &[&Chain]) -> BackupError {
         let kind = match chains.iter().all(|chain| chain.directory.cluster == chains[0].directory.cluster) {
-            true => "several backup chains (a copy of the disks ran, or a clock was wrong)",
+            true => {
+                "several backup chains (a second cluster was started from a copy of the disks, or a clock was \
+                 wrong)"
+            }
             false => "several clusters",
         };
         let choices = self.choices(chains, " or ");
         BackupError::Options {
-            reason: format!("{} may have this restore point in {kind}: name one of {choices}", self.location),
+            reason: format!(
+                "the restore point is ambiguous, because {} may have it in {kind}: specify one of {choices}",
+                self.location
+            ),
         }
     }
 

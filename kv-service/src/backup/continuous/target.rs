@@ -69,7 +69,8 @@ impl Location {
     pub(super) fn warnings(&self) -> Vec<String> {
         match self {
             Self::Directory(root) if root.is_relative() => vec![format!(
-                "--backup-to {self} is the directory {} on this machine: for a bucket, write s3://{self}",
+                "--backup-to {self} refers to the directory {} on this machine: if you meant a bucket, write \
+                 s3://{self}",
                 std::path::absolute(root).unwrap_or_else(|_| root.clone()).display()
             )],
             #[cfg(feature = "s3")]

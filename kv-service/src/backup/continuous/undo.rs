@@ -72,7 +72,7 @@ fn warn_of_later_keys(plan: &mut Plan, deletions: &BTreeMap<u64, u64>) {
     plan.later_revision = Some(before);
     plan.warnings.push(format!(
         "{} keys were created after this restore point and then deleted, so they will not be restored. Revision \
-         {revision} deleted {most} of them: --to-revision {before} includes those",
+         {revision} deleted {most} of them. To restore the keys that it deleted, use --to-revision {before}",
         deletions.values().sum::<u64>()
     ));
 }
@@ -143,8 +143,9 @@ impl ContinuousBackup {
         self.chains = all.into_iter().filter(|chain| self.cluster_of(chain) == cluster).collect();
         if self.chains.is_empty() {
             let reason = format!(
-                "the target has no directory for the running cluster {cluster}. Undo needs this cluster's own backup, \
-                 under that name. To get keys from another cluster, restore its backup separately and use kvctl export"
+                "the target has no directory for the running cluster {cluster}. Undo needs a backup of this \
+                 cluster, in a directory named after the cluster id. To get keys from another cluster, restore \
+                 its backup separately and use kvctl export"
             );
             return Err(BackupError::Options { reason });
         }
@@ -156,17 +157,18 @@ impl ContinuousBackup {
         let end = shown(chain.end());
         match (self.chains.iter().find(|later| later.end() > chain.end()), args.as_of) {
             (_, Some(as_of)) if as_of > args.revision => format!(
-                "--as-of {as_of} is after the cluster's current revision {}: for seconds since 1970, write @{as_of}",
+                "--as-of {as_of} is after the cluster's current revision {}: if you meant a Unix timestamp, \
+                 write @{as_of}",
                 args.revision
             ),
             (Some(later), _) => format!(
-                "the backup has a gap after {end}. For a mistake after the gap, choose a restore point from {} on. For \
-                 a mistake before the gap, say when it ended with --as-of",
+                "the backup has a gap after {end}. To undo changes made after the gap, choose a restore point no \
+                 earlier than {}. To undo changes made before the gap, set --as-of to when those changes ended",
                 shown(later.start())
             ),
             (None, _) => format!(
-                "the backup ends with {end}, but the cluster is at revision {}: kvctl doctor shows why. For a mistake \
-                 before the end of the backup, say when it ended with --as-of",
+                "the backup ends with {end}, but the cluster is at revision {}: kvctl doctor shows why. To undo \
+                 changes made before the end of the backup, set --as-of to when those changes ended",
                 args.revision
             ),
         }
@@ -186,7 +188,7 @@ impl ContinuousBackup {
         };
         let refusal = if as_of.locate(earlier.moment).is_gt() {
             Some(format!(
-                "--as-of is before {}: set it to when the unwanted changes ended",
+                "--as-of is before the restore point ({}): set --as-of to when the unwanted changes ended",
                 shown(earlier.moment)
             ))
         } else if as_of.locate(chain.end()).is_lt() {

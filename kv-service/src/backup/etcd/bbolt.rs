@@ -92,8 +92,8 @@ impl Layout {
                 [*root, 0].map(u64::to_le_bytes).as_flattened(),
             );
         }
-        assert_eq!(list.write(ROOT, LEAF, out)?, 1, "the list of buckets fits into one page");
-        assert_eq!(Self::pass(fill, out)?.roots, self.roots, "both passes add the same records");
+        assert_eq!(list.write(ROOT, LEAF, out)?, 1, "the list of buckets must fit into one page");
+        assert_eq!(Self::pass(fill, out)?.roots, self.roots, "both passes must add the same records");
         Ok(())
     }
 

@@ -136,7 +136,8 @@ impl EtcdDirectory {
         let log_dir = log_dir.map_or_else(|| dir.join(MEMBER).join(ETCD_LOG), Path::to_owned);
         let log = Log::read(&log_dir, head.applied, through.max(head.applied)).map_err(|error| {
             let problem = format!("cannot read etcd's WAL in {}: {error}", log_dir.display());
-            let advice = "If the WAL is elsewhere, start kvd etcd with etcd's --wal-dir. To use the database without it";
+            let advice = "If the WAL is elsewhere, pass `kvd etcd` the --wal-dir that etcd used. To use the database \
+                 without the WAL";
             unusable(dir, format!("{problem}. {advice}, {}", unproven(dir, "FLAGS")))
         })?;
         // After a restore by etcd 3.4, the members are recorded only in the WAL.
@@ -194,7 +195,7 @@ impl EtcdDirectory {
     /// Appends the remedies to `doubt`, the reason why the database may lack writes.
     pub(crate) fn explain(&self, doubt: &str) -> String {
         // etcd 3.4 persists the database's applied index only along with a write.
-        let again = "once more, without clients (with etcd 3.4, write one key), and stop it with SIGTERM";
+        let again = "once more without clients, then stop it with SIGTERM (on etcd 3.4, write one key before stopping)";
         let flags = self.restore_flags();
         let Some(position) = self.position_among_others() else {
             return format!(
@@ -203,9 +204,9 @@ impl EtcdDirectory {
             );
         };
         format!(
-            "{doubt} ({position}). To keep all writes, start the whole etcd cluster {again}. To discard the last writes \
-             instead, copy {MEMBER}/{ETCD_DATABASE} to each member as saved.db, and run there, with its own name and \
-             URL: {}",
+            "{doubt} ({position}). To keep all writes, start the whole etcd cluster {again}. To discard the last \
+             writes instead, copy {MEMBER}/{ETCD_DATABASE} to each member as saved.db. Then run this command on \
+             each member, substituting that member's name and URL: {}",
             restore(&self.dir, "saved.db --skip-hash-check", &flags)
         )
     }
@@ -213,8 +214,9 @@ impl EtcdDirectory {
     pub(in crate::backup) fn position_among_others(&self) -> Option<String> {
         (self.members.len() != 1).then(|| {
             format!(
-                "the log ends with entry {} of term {}, and other members may have newer entries: use the directory of the \
-                 member with the highest term, and then the highest entry",
+                "the log ends with entry {} of term {}, and other members may have newer entries: use the \
+                 directory of the member whose log ends in the highest term, breaking ties by the highest log \
+                 index",
                 self.log.last_index, self.log.last_term
             )
         })
@@ -246,8 +248,8 @@ fn database_path(dir: &Path) -> PathBuf {
 fn open_database(dir: &Path) -> Result<File, BackupError> {
     let path = database_path(dir);
     File::open(&path).map_err(|error| {
-        let advice = "check that this user can read it. If it is lost, move the member directory away, and restore a \
-            snapshot";
+        let advice = "check that this user can read the file. If the file is lost, move the member directory away and \
+             restore a snapshot";
         unusable(dir, format!("cannot open {}: {error}; {advice}", path.display()))
     })
 }

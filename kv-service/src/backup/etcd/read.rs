@@ -85,8 +85,8 @@ pub(in crate::backup) fn read(
     }
     if length % BLOCK_BYTES != HASH_BYTES {
         return Err(damaged(
-            "its hash is missing, so the file is truncated (a copy of member/snap/db has no hash, and needs \
-             --skip-hash-check)",
+            "its hash is missing, so the file appears to be truncated. If it is a copy of member/snap/db, which \
+             has no hash, use --skip-hash-check",
         ));
     }
     while_hashing(file, length, || convert(&database, length, keep))
@@ -183,7 +183,7 @@ fn convert(database: &Database<'_>, length: u64, keep: Keep) -> Result<(Loaded, 
     database.scan("lease", |key, value| {
         let Lease { id, seconds, seconds_left } = Lease::decode(value).map_err(damaged)?;
         if id == 0 || key != id.to_be_bytes() {
-            return Err(damaged(format!("the lease {id:x} is stored under another id")));
+            return Err(damaged(format!("lease {id:x} is stored under a key that does not match its id")));
         }
         let ttl_ms = seconds.max(1).saturating_mul(1000).min(*LEASE_TTL_MS.end());
         builder.lease(id, ttl_ms, seconds_left.saturating_mul(1000).min(ttl_ms));
@@ -215,8 +215,8 @@ fn decode(position: &[u8], value: &[u8], add: AddRecord<'_>) -> Result<(), ReadE
     let pair = mvccpb::KeyValue::decode(Bytes::copy_from_slice(value)).map_err(|error| invalid(&error))?;
     if pair.key.len() > u16::MAX.into() {
         return Err(ReadError::Io(io::Error::other(format!(
-            "the key \"{}…\" at revision {revision} has {} bytes (expected at most 65535): delete it in etcd, \
-             compact after the deletion, and save another snapshot",
+            "the key \"{}…\" at revision {revision} is {} bytes long, but the limit is 65535: delete the key in \
+             etcd, compact after the deletion, and save another snapshot",
             pair.key[..64].escape_ascii(),
             pair.key.len()
         ))));

@@ -235,7 +235,8 @@ impl Log {
             _ if let Some(gap) = self.gap() => Some(gap),
             0 => None,
             count => Some(format!(
-                "its database ends at entry {applied}, and is missing {count} later changes from its WAL"
+                "its database ends at entry {applied} and has not applied {count} later changes that are in its \
+                 WAL"
             )),
         }
     }

@@ -50,7 +50,10 @@ impl FlagValues {
                         format!("kvd has no {word}: run etcd's {word} in front of kvd")
                     }
                     _ => {
-                        format!("{word:?} is not a flag (expected --NAME; a boolean takes its value after =)")
+                        format!(
+                            "{word:?} is not a flag: flags start with --, and a boolean value must be written as \
+                             --NAME=VALUE"
+                        )
                     }
                 });
             };

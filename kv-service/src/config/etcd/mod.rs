@@ -71,8 +71,8 @@ pub(super) fn hint(option: &str) -> Option<String> {
             _ => None,
         },
     };
-    let own = own.map_or_else(String::new, |own| format!("; kvd run has --{own}"));
-    Some(format!("{option} is an etcd flag, which kvd etcd reads{own}"))
+    let own = own.map_or_else(String::new, |own| format!("; the equivalent kvd run flag is --{own}"));
+    Some(format!("{option} is an etcd flag: use it with the kvd etcd command{own}"))
 }
 
 /// Translates the flags, environment and config file. As in `clap`, `--help` and `--version` are returned as errors.
@@ -98,7 +98,9 @@ pub(super) fn translate(
         if TUNING.contains(&setting) {
             translation.unset(setting);
         } else if !SHARED_VARIABLES.contains(&setting) && !setting.starts_with("tls-") {
-            translation.notes.push(format!("{variable} has no effect under kvd etcd: use a flag"));
+            translation.notes.push(format!(
+                "{variable} has no effect with the kvd etcd command: use the corresponding flag instead"
+            ));
         }
     }
     Ok(translation)
@@ -142,7 +144,8 @@ fn complete(mut given: FlagValues, variables: &[(OsString, OsString)]) -> Result
     }
     if !unused.is_empty() {
         let (path, unused) = (path.display(), unused.join(", "));
-        file.notes.push(format!("as in etcd, {path} replaces all flags and variables: {unused}"));
+        file.notes.push(format!("ignoring these flags and environment variables because, as in etcd, the config file {path} replaces \
+             them: {unused}"));
     }
     Ok(file)
 }

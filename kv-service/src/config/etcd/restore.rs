@@ -124,7 +124,8 @@ impl RestoreArgs {
     }
 
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
-        let log = self.wal_dir.as_ref().map(|_| "ignoring --wal-dir: the log is in the data directory");
+        let log =
+            self.wal_dir.as_ref().map(|_| "ignoring --wal-dir: kvd keeps its log in the data directory");
         let map = self
             .initial_memory_map_size
             .map(|_| "ignoring --initial-memory-map-size: the store is in memory");

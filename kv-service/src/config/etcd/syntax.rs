@@ -24,7 +24,9 @@ impl Kind {
             Self::Switch => boolean(text).map(|value| value.to_string()).ok_or("true or false".into()),
             Self::Number => number().map(|value| value.to_string()).ok_or("a whole number, 0 or more".into()),
             Self::Signed => number().map(|value| value.to_string()).ok_or("a whole number".into()),
-            Self::Time => duration(text).map(|_| text.to_owned()).ok_or("a time such as 5s or 1h30m".into()),
+            Self::Time => {
+                duration(text).map(|_| text.to_owned()).ok_or("a duration such as 5s or 1h30m".into())
+            }
             Self::Choice(choices) => {
                 let choice = choices.iter().find(|choice| choice.eq_ignore_ascii_case(text));
                 choice

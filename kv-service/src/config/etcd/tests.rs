@@ -178,7 +178,7 @@ fn a_setting_that_cannot_take_effect_is_refused_with_the_reason() {
         ("--proxy=readonly", "v2"),
         ("--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls has no value"),
         ("--listen-peer-urls=127.0.0.1:1", "flag --listen-peer-urls"),
-        ("--heartbeat-interval=201", "5 heartbeats"),
+        ("--heartbeat-interval=201", "5 times the heartbeat interval"),
         ("--election-timeout=1s", "whole number"),
         ("--auto-compaction-retention=-1h", "whole number"),
         ("--feature-gates=Other=true", "InitialCorruptCheck"),
@@ -298,8 +298,8 @@ fn a_file_cannot_exhaust_the_stack_or_the_memory() {
         (1..40).map(line).fold("a0: &a0 x\n".to_owned(), |text, line| text + &line)
     };
     for (text, reason) in [
-        ("- ".repeat(100_000), "line 1 has 33 levels"),
-        (aliases(1), "line 33 has 33 levels"),
+        ("- ".repeat(100_000), "line 1 is nested 33 levels deep"),
+        (aliases(1), "line 33 is nested 33 levels deep"),
         (aliases(9), "use fewer aliases"),
         (format!("a: &a {}\nb: [{}]", "x".repeat(2000), "*a,".repeat(2000)), "use fewer aliases"),
     ] {
@@ -392,6 +392,6 @@ fn a_variable_without_an_effect_gets_a_note() {
     let variables = ["KV_QUOTA", "KV_TLS_CA", "KV_DIR", "KV_LOG"].map(|name| (name.into(), "1".into()));
     assert_eq!(
         translate(&[], &variables).unwrap().notes,
-        ["KV_QUOTA has no effect under kvd etcd: use a flag"]
+        ["KV_QUOTA has no effect with the kvd etcd command: use the corresponding flag instead"]
     );
 }

@@ -71,7 +71,7 @@ impl Translation {
         if let Some(dir) = given.text("wal-dir") {
             own.set("etcd-wal-dir", dir, given.origin("wal-dir"));
             own.notes.push(format!(
-                "{} matters only for a takeover: kvd keeps its log in the data directory",
+                "{} is used only to take over etcd's data: kvd keeps its log in the data directory",
                 given.origin("wal-dir")
             ));
         }
@@ -162,7 +162,9 @@ impl Translation {
                 }
                 Treatment::Refused(_) if flag.kind != Kind::Text && matches!(text, "false" | "off") => {}
                 Treatment::RefusedAtFirst(_) if is_initialised => {
-                    self.notes.push(format!("ignoring {origin}: the data directory lists the members"));
+                    self.notes.push(format!(
+                        "ignoring {origin}: the data directory already records the cluster's members"
+                    ));
                 }
                 Treatment::Refused(reason) | Treatment::RefusedAtFirst(reason) => {
                     return Err(format!("{origin} is refused: {reason}"));
@@ -181,7 +183,8 @@ impl Translation {
         for (flag, most) in limits {
             if let Some(wanted) = given.number(flag).filter(|wanted| *wanted > most as i128) {
                 let origin = given.origin(flag);
-                self.notes.push(format!("{origin} is {wanted}, but kvd supports at most {most}: using that"));
+                self.notes
+                    .push(format!("{origin} is {wanted}, but kvd supports at most {most}: using {most}"));
                 self.set(flag, most, origin);
             }
         }
@@ -191,7 +194,10 @@ impl Translation {
         const LISTEN: &str = "listen-client-urls";
         const ADVERTISE: &str = "advertise-client-urls";
         if given.text(LISTEN).is_some() && given.text(ADVERTISE).is_none() && !given.is_file {
-            return Err(given.invalid(ADVERTISE, format!("URLs, because of the {}", given.origin(LISTEN))));
+            return Err(given.invalid(
+                ADVERTISE,
+                format!("one or more URLs, because the {} is set", given.origin(LISTEN)),
+            ));
         }
         let mut listen = urls(given, LISTEN, Some(DEFAULT_CLIENT))?;
         let mut metrics = urls(given, "listen-metrics-urls", None)?;
@@ -287,8 +293,10 @@ impl Translation {
             return Err(given.invalid("heartbeat-interval", "at least 1 millisecond"));
         }
         if !(5 * heartbeat..=MAX_ELECTION_MILLIS).contains(&election) {
-            let expected =
-                format!("at least 5 heartbeats of {heartbeat} ms, and at most {MAX_ELECTION_MILLIS} ms");
+            let expected = format!(
+                "at least 5 times the heartbeat interval of {heartbeat} ms, and at most \
+                     {MAX_ELECTION_MILLIS} ms"
+            );
             return Err(given.invalid("election-timeout", expected));
         }
         self.set("heartbeat", format!("{heartbeat}ms"), given.origin("heartbeat-interval"));
@@ -321,7 +329,7 @@ impl Translation {
         let Some(text) = given.text(RETENTION) else { return Ok(()) };
         let count = text.parse::<u64>().ok();
         let time = duration(text).filter(|_| !text.starts_with('-'));
-        let invalid = || given.invalid(RETENTION, "a whole number, or a time such as 30m");
+        let invalid = || given.invalid(RETENTION, "a whole number, or a duration such as 30m");
         if given.text("auto-compaction-mode") == Some("revision") {
             // Given a duration in revision mode, etcd uses its length in nanoseconds as the revision count.
             let count = count.map(u128::from).or(time.map(|time| time.as_nanos())).ok_or_else(invalid)?;
@@ -348,16 +356,17 @@ impl Translation {
             }
             Some("jwt") if option("priv-key").is_some() => {
                 self.notes.push(format!(
-                    "{}: kvd accepts only its own tokens, which are not JWTs",
+                    "{} selects jwt, but kvd accepts only its own tokens, which are not JWTs",
                     given.origin(TOKEN)
                 ));
                 self.enable("token-ttl-from-login", given.origin(TOKEN));
                 (TOKEN, option("ttl").map(str::to_owned))
             }
             _ => {
-                return Err(
-                    given.invalid(TOKEN, "simple, or jwt with priv-key: kvd always issues the tokens")
-                );
+                return Err(given.invalid(
+                    TOKEN,
+                    "simple, or jwt with the priv-key option; kvd does not accept externally issued tokens",
+                ));
             }
         };
         let parse =
@@ -417,5 +426,8 @@ fn check_feature_gates(given: &FlagValues) -> Result<(), String> {
     if given.list("feature-gates").iter().all(|gate| gate.split_once('=').is_some_and(is_known)) {
         return Ok(());
     }
-    Err(given.invalid("feature-gates", format!("NAME=true or NAME=false for {}", FEATURE_GATES.join(", "))))
+    Err(given.invalid(
+        "feature-gates",
+        format!("NAME=true or NAME=false, where NAME is one of {}", FEATURE_GATES.join(", ")),
+    ))
 }

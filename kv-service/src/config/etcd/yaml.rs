@@ -21,7 +21,7 @@ pub(super) fn read(path: &Path) -> Result<FlagValues, String> {
     let file = path.display().to_string();
     let text = fs::read(path).and_then(|bytes| Ok(decode(&bytes)?));
     let text =
-        text.map_err(|error| format!("{file}: cannot read the settings: {error}; correct --config-file"))?;
+        text.map_err(|error| format!("{file}: cannot read the config file: {error}; check --config-file"))?;
     parse(&file, &text)
 }
 
@@ -49,7 +49,9 @@ fn add<'a>(
         Value::Null => return Ok(sections),
         _ => {
             let part = if section.is_empty() { "the file" } else { section };
-            return Err(format!("{file}: {part} has no keys (expected lines of the form NAME: VALUE)"));
+            return Err(format!(
+                "{file}: {part} is not a YAML mapping (expected lines of the form NAME: VALUE)"
+            ));
         }
     };
     let named = keys.iter().map(|(key, value)| (text(key, Kind::Text).unwrap_or_default(), value));

@@ -54,9 +54,12 @@ fn advance<F: Fs>(
     let mut store = replay(directory, opened.newest_snapshot().last)?;
     let (applied, last) = (store.stats().applied_index, opened.recovered.last.index);
     if applied < last {
-        return Err(format!("the entries after {applied} are corrupt (the log ends at entry {last})").into());
+        return Err(format!(
+            "the log entries after index {applied} are corrupt (the log ends at index {last})"
+        )
+        .into());
     }
-    let recovered = opened.configuration().ok_or("the node has no configuration")?;
+    let recovered = opened.configuration().ok_or("the node has no membership configuration")?;
     // A lost member may have been holding back the cluster version for a trial upgrade. Reset the survivor's recorded
     // `newest_version`, so that it has to report its version again and can continue the trial.
     let version = recovered.cluster_version();
@@ -72,7 +75,7 @@ fn advance<F: Fs>(
     let last = EntryId::new(opened.recovered.hard_state.current_term, stats.applied_index);
     let meta =
         SnapshotMeta { last, configuration_index: last.index, configuration: Some(configuration.into()) };
-    tracing::info!(revision = stats.revision, "advanced the revision past those of the lost cluster");
+    tracing::info!(revision = stats.revision, "advanced the revision past the revisions of the lost cluster");
     opened.save(meta, store.freeze());
     Ok(())
 }

@@ -15,8 +15,8 @@ use crate::node::StartError;
 use crate::node::data_dir::{DataDirectory, Mark};
 use crate::store::MIN_SKIPPED;
 
-const LASTING_REFUSAL: &str = "Recovery stays blocked until this node starts without the flag. To start as a member, remove \
-    --force-new-cluster";
+const LASTING_REFUSAL: &str = "Recovery stays blocked until this node starts without --force-new-cluster. To start as a member of the \
+     existing cluster, remove --force-new-cluster";
 
 pub(in crate::daemon) async fn force_once<F: Fs>(
     plan: Plan,
@@ -27,8 +27,9 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
 ) -> Result<(), StartError> {
     if plan.ignores_others_are_lost {
         tracing::warn!(
-            "ignoring --others-are-lost, which takes effect only once and only with --force-new-cluster: remove the \
-             flag. To use it again, start once with neither flag, and then with both"
+            "ignoring --others-are-lost, which takes effect only once and only with --force-new-cluster. Remove \
+             --others-are-lost. To force another recovery, start the node once with neither flag, and then with \
+             both"
         );
     }
     match plan.force {
@@ -39,8 +40,9 @@ pub(in crate::daemon) async fn force_once<F: Fs>(
             );
         }
         Force::IgnoreWithoutCluster => tracing::warn!(
-            "ignoring --force-new-cluster, because this node has no cluster yet. To run alone, list only this node in \
-             --initial-cluster (when restoring, too)"
+            "ignoring --force-new-cluster, because this node has no cluster yet. To run a single-node cluster, \
+             list only this node in --initial-cluster. If you restore a snapshot, use the same list for the \
+             restore"
         ),
         Force::Refuse => {
             let reason = format!(
@@ -66,7 +68,8 @@ async fn recover<F: Fs>(
     new_cluster: ClusterId,
 ) -> Result<(), StartError> {
     let failed = |error: RecoverError| {
-        let mut reason = format!("{error}. To start as a member, remove --force-new-cluster");
+        let mut reason =
+            format!("{error}. To start as a member of the existing cluster, remove --force-new-cluster");
         if error.is_corruption() {
             reason = format!("{reason}. {}", salvage::advice(directory.path()));
         }

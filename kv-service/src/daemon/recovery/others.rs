@@ -39,8 +39,8 @@ pub enum Alive {
     },
     /// The cluster has removed this node.
     #[error(
-        "{by} is running and does not list this node as a member: the cluster has removed it. (If a majority of the cluster \
-         is permanently lost, add --others-are-lost)"
+        "{by} is running and does not list this node as a member: the cluster has removed this node. (If a \
+         majority of the cluster is permanently lost, add --others-are-lost)"
     )]
     Unlisted {
         /// The member that answered.
@@ -60,8 +60,9 @@ pub enum Alive {
     },
     /// Another node was already recovered.
     #[error(
-        "{by} is running and was already recovered, as cluster {cluster_id}: move this directory aside, because it may \
-         hold writes that the recovered node lacks, and add this node to that cluster with an empty data directory"
+        "{by} is running and was already recovered, as cluster {cluster_id}. Move this node's data directory \
+         aside, because it may hold writes that the recovered node lacks. Then add this node to that cluster with \
+         an empty data directory"
     )]
     WentOn {
         /// The member that answered.
@@ -71,9 +72,9 @@ pub enum Alive {
     },
     /// The data directory records that another node was already recovered.
     #[error(
-        "{} records that another member was already recovered: move this directory aside, because it may hold writes \
-         that the recovered member lacks, and add this node to that member's cluster with an empty data directory. (If \
-         that cluster is permanently lost, add --others-are-lost)",
+        "{} records that another member was already recovered. Move this node's data directory aside, because it \
+         may hold writes that the recovered member lacks. Then add this node to the recovered cluster with an \
+         empty data directory. (If that cluster is permanently lost, add --others-are-lost)",
         file.display()
     )]
     Superseded {
@@ -82,8 +83,9 @@ pub enum Alive {
     },
     /// A majority of the voters can elect a leader.
     #[error(
-        "a majority of the voters can vote ({}): start this node as before, and check that the members can reach each \
-         other. (If the others really are permanently lost, add --others-are-lost)",
+        "a majority of the voters can vote ({}), so the cluster does not need recovery: start this node as \
+         before, and check that the members can reach each other. (If the other members really are permanently \
+         lost, add --others-are-lost)",
         voters.join(", ")
     )]
     #[non_exhaustive]

@@ -53,7 +53,8 @@ pub(crate) async fn resume<F: Fs>(
         if let Some(cluster_id) = peer.cluster_id.filter(|id| ancestors.contains(id)) {
             tracing::warn!(
                 peer = %peer.label(), %address, %cluster_id,
-                "the peer still belongs to the old cluster, from before the recovery. To add it, {}", remedies.rejoin
+                "the peer still belongs to the old cluster, from before the recovery. To add the peer to this \
+                 cluster, {}", remedies.rejoin
             );
         }
     }

@@ -104,7 +104,7 @@ impl Reason {
     pub(super) fn explain(&self, remedies: &RemedyTexts, origin: Origin) -> String {
         let correct = match origin {
             Origin::Restore => {
-                "empty the directories, and restore all members again with a corrected --initial-cluster"
+                "empty the data directories and restore all members again with a corrected --initial-cluster"
                     .to_owned()
             }
             Origin::Flags => format!("correct {} on every node", remedies.list),
@@ -115,7 +115,8 @@ impl Reason {
                 if origin == Origin::Takeover =>
             {
                 format!(
-                    "the node at {address} is not part of this takeover: start it with its own data, or {correct}"
+                    "the node at {address} is not part of this takeover from etcd. Start that node with its \
+                     original etcd data, or {correct}"
                 )
             }
             Self::Asking { address } => format!("the node listed as {address} has not responded yet"),
@@ -123,12 +124,12 @@ impl Reason {
                 format!("the node listed as {address} does not answer ({why}): start it, or {correct}")
             }
             Self::JoinsExisting => format!(
-                "this node {}, but none of the reachable listed nodes belongs to a cluster: it serves no requests \
-                 until it is added with {}",
+                "this node {}, but none of the reachable listed nodes belongs to a cluster. This node serves no \
+                 requests until it is added with {}",
                 remedies.only_joins, remedies.add
             ),
             Self::OtherList { peer, address, found, expected } => format!(
-                "{peer} at {address} has a different {}: {} (this node: {}): {correct}",
+                "{peer} at {address} has a different {}: {} (this node: {}). The lists must match: {correct}",
                 remedies.list_noun,
                 found.join(", "),
                 expected.join(", ")
@@ -138,8 +139,9 @@ impl Reason {
                 remedies.address
             ),
             Self::OtherStatements { peer, address, found, expected } => format!(
-                "{peer} at {address} was started {}, but this node was started {}: use the same cluster token on every \
-                 node, and restore the same file with the same options on all of them or on none",
+                "{peer} at {address} was started {}, but this node was started {}. Use the same cluster token on \
+                 every node. If you restore from a snapshot, restore the same file with the same options on every \
+                 node",
                 listed(found),
                 listed(expected)
             ),
@@ -150,7 +152,7 @@ impl Reason {
                 format!("the listed nodes cannot form a cluster: {source}; correct their {}", remedies.name)
             }
             Self::Founder { founder } => {
-                format!("the node at {founder} creates the cluster, because its address sorts first")
+                format!("the node at {founder} will create the cluster, because its address sorts first")
             }
             other => other.explain_existing_cluster(remedies),
         }
@@ -166,9 +168,9 @@ impl Reason {
                 remedies.list, remedies.replace, remedies.create_at_once
             ),
             Self::NoReservation { address, why } => format!(
-                "the node listed as {address} cannot tell this node its reserved id ({why}): start a majority of its \
-                 cluster, or correct {}. If a majority has lost its data, keep that node's data directory, stop this \
-                 node, and see kvd recover --help",
+                "the node listed as {address} cannot tell this node its reserved id ({why}): start a majority of \
+                 the cluster's members, or correct {}. If a majority of the members have lost their data, keep \
+                 the data directory at {address}, stop this node, and see kvd recover --help",
                 remedies.list
             ),
             Self::Stranger { peer, address, cluster_id, objection } => format!(
@@ -182,17 +184,20 @@ impl Reason {
                  connect"
             ),
             Self::OtherToken { peer, address, cluster_id } => format!(
-                "{peer} at {address} belongs to cluster {cluster_id}, and has a different cluster token. To create a new \
-                 cluster, start that node with an empty data directory and this node's token. To join its cluster, {}",
+                "{peer} at {address} belongs to cluster {cluster_id} and has a different cluster token. To \
+                 create a new cluster, start that node with an empty data directory and this node's token. To \
+                 join the existing cluster, {}",
                 remedies.add_new
             ),
             Self::NotRestored { address } => format!(
                 "the node at {address} belongs to a cluster that does not list this restored node. If this persists, \
                  stop and restore all members, or empty this node's data directory and add it as a new member"
             ),
-            _ => "this node lists only itself, and is checking whether an existing cluster expects a member at its \
-                  address"
-                .to_owned(),
+            _ => {
+                "this node is the only node in its initial member list, and is checking whether an existing \
+                 cluster expects a member at this address"
+                    .to_owned()
+            }
         }
     }
 }
@@ -268,15 +273,16 @@ impl Objection {
                  this node with the environment variables that it prints"
             ),
             Self::Bootstrapped { id, name } => format!(
-                "member {name} ({id}) at this peer address has already been bootstrapped, with another data directory. \
-                 This node lacks that member's votes and writes, so it cannot take its place. Put back that directory in \
-                 its latest state, never an older copy. Otherwise, {}",
+                "member {name} ({id}) at this peer address has already been bootstrapped with another data \
+                 directory. This node cannot run as that member, because it lacks the member's votes and writes. \
+                 Put back the original directory in its latest state, never an older copy. Otherwise, {}",
                 remedies.replace
             ),
             Self::RestoredAgain { address, cluster_id, id } => format!(
-                "the node at {address} runs cluster {cluster_id}, whose member {id} has this node's name, and has \
-                 already been bootstrapped. A restored directory lacks that member's votes and writes. To roll back to \
-                 the snapshot, stop and restore all members. To replace only this member: {}",
+                "member {id} of cluster {cluster_id} has the same name as this node and has already been \
+                 bootstrapped (reported by the node at {address}). A restored data directory lacks that member's \
+                 votes and writes. To roll back to the snapshot, stop and restore all members. To replace only \
+                 this member: {}",
                 remedies.replace
             ),
             Self::Denied(denial) => format!("{denial}; correct that, and start this node again"),
@@ -314,10 +320,11 @@ pub(super) fn outlived(
     Survivor { peer, address, cluster_id, .. }: &Survivor,
 ) -> String {
     format!(
-        "the learner {peer} at {address} was recovered as cluster {cluster_id}. This cluster has a quorum and \
-         continues, so two clusters are serving clients (split brain). If the recovered node replaced this cluster, it \
-         has the newer writes: stop this cluster's members. If the recovery was a drill, stop that node, keep a copy \
-         of its data directory, and remove it from this cluster. Then start it with an empty directory, and {}",
+        "the learner {peer} at {address} was recovered as cluster {cluster_id}. This node's cluster still has a \
+         quorum, so two clusters are serving clients (split brain). If the recovery was meant to replace this \
+         cluster, the recovered node has the newer writes: stop this cluster's members. If the recovery was a \
+         drill, stop the recovered node, keep a copy of its data directory, and remove the node from this \
+         cluster. Then start it with an empty data directory, and {}",
         remedies.add_new
     )
 }

@@ -61,11 +61,12 @@ pub enum FolderError {
     /// The log starts after the end of the newest valid snapshot, and no other node is known to have the
     /// entries in between.
     #[error(
-        "data directory {}: the log starts after entry {base}, but the newest intact snapshot ends at entry {whole}, \
-         so a snapshot is corrupt or missing{}. Nothing was changed. If other members can elect a leader, start this \
-         node with their peer addresses in --join, and the leader sends a new snapshot. Otherwise, put back the \
-         snapshot file, run kvd recover on another member, or see kvd snapshot restore --help. Put back only that \
-         file, never an older copy of the directory, which lacks votes and acknowledged writes",
+        "data directory {}: the log starts after entry {base}, but the newest intact snapshot ends at entry \
+         {whole}, so a snapshot is corrupt or missing{}. Nothing was changed. If other members can elect a \
+         leader, start this node with their peer addresses in --join, and the leader will send a new snapshot. \
+         Otherwise, either put back the snapshot file, run kvd recover on another member, or see kvd snapshot \
+         restore --help. Put back only that file, never an older copy of the directory, which lacks votes and \
+         acknowledged writes",
         path.display(), CorruptSnapshots(.damaged)
     )]
     SnapshotLost {
@@ -137,7 +138,7 @@ fn missing_log(
     remedies: &RemedyTexts,
 ) -> String {
     let snapshot =
-        whole.map_or_else(|| "a snapshot".to_owned(), |last| format!("a snapshot of entry {last}"));
+        whole.map_or_else(|| "a snapshot".to_owned(), |last| format!("a snapshot up to log entry {last}"));
     format!(
         "data directory {}: there is {snapshot} but no log: this node's term and vote are lost{}. Nothing was changed: \
          {PUT_BACK} {}",

@@ -79,7 +79,7 @@ impl SideFiles {
     pub(crate) fn load<T: DeserializeOwned>(&self, file: SmallFile) -> Option<T> {
         self.try_load(file).unwrap_or_else(|error| {
             let path = self.path(file);
-            tracing::warn!(%error, "cannot read {}: the node continues without it; remove the file", path.display());
+            tracing::warn!(%error, "cannot read {}, so the node continues without this file. Remove the file", path.display());
             None
         })
     }

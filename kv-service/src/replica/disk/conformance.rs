@@ -53,10 +53,12 @@ impl fmt::Display for Rule {
                 "`freeze` must export all data, and `restore` must replace all data and the entry id"
             }
             Self::AtomicRestore => {
-                "an interrupted `restore` must leave the old state, or the entry id `EntryId::ZERO`"
+                "an interrupted `restore` must either keep the old state or leave the entry id set to \
+                 `EntryId::ZERO`"
             }
             Self::Canonical => {
-                "`freeze_canonical` must write the same bytes for equal states, and only for those"
+                "`freeze_canonical` must write the same bytes for equal states and different bytes for different \
+                 states"
             }
         })
     }

@@ -49,8 +49,9 @@ impl<A: DiskApplication> OnDisk<A> {
         let found = self.application.applied()?;
         if found != expected {
             return Err(format!(
-                "after `{method}`, the database is at entry {found} (expected {expected}): store the entry id in the same \
-                 transaction as the data. Then move the database aside so that the replica rebuilds it"
+                "after `{method}`, the database is at entry {found} (expected {expected}). The application must \
+                 store the entry id in the same transaction as the data. After fixing the application, move the \
+                 database aside so that the replica rebuilds it"
             )
             .into());
         }
@@ -98,7 +99,7 @@ impl<A: DiskApplication> StateMachine for OnDisk<A> {
     }
 
     fn application_version(&self) -> u32 {
-        const { assert!(A::VERSION > 0, "the first version is 1") };
+        const { assert!(A::VERSION > 0, "`DiskApplication::VERSION` must be at least 1") };
         A::VERSION
     }
 

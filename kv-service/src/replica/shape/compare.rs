@@ -179,7 +179,7 @@ impl<'a> Pair<'a> {
     }
 
     fn kinds(&mut self, place: &str, written: &Kind, read: &Kind) {
-        let change = || format!("`{place}` was {}, and is {}", described(written), described(read));
+        let change = || format!("`{place}` was {}, but is now {}", described(written), described(read));
         match (written, read) {
             (Kind::Sequence(old), Kind::Sequence(new)) => self.records(&format!("{place}[]"), *old, *new),
             (Kind::Choice(old), Kind::Choice(new)) => self.variants(place, old, new),

@@ -109,23 +109,23 @@ fn changes_that_can_be_correct_only_warn() {
 
 #[test]
 fn a_change_that_misreads_is_named() {
-    misreads::<Pay<u64>, Pay<i64>>("`it.amount` was u64, and is i64");
-    misreads::<Pay<u8>, Pay<u16>>("`it.amount` was u8, and is u16");
-    misreads::<Pay<f32>, Pay<f64>>("`it.amount` was f32, and is f64");
-    misreads::<Pay<u64>, Pay<Option<u64>>>("`it.amount` was u64, and is an Option");
+    misreads::<Pay<u64>, Pay<i64>>("`it.amount` was u64, but is now i64");
+    misreads::<Pay<u8>, Pay<u16>>("`it.amount` was u8, but is now u16");
+    misreads::<Pay<f32>, Pay<f64>>("`it.amount` was f32, but is now f64");
+    misreads::<Pay<u64>, Pay<Option<u64>>>("`it.amount` was u64, but is now an Option");
     misreads::<Pay<u64>, Swapped>("`it.from` has changed position");
     misreads::<Pay<u64>, Longer>("`it.note` is new");
     misreads::<Longer, Pay<u64>>("`it.note` is removed");
     misreads::<Vec<Role>, Vec<Inserted>>("the variant `Guest` of `it[]` has changed position");
-    misreads::<Tree<u64>, Tree<i64>>("`it::Leaf` was u64, and is i64");
-    misreads::<Guarded<u64>, Guarded<i64>>("`it.last` was u64, and is i64");
+    misreads::<Tree<u64>, Tree<i64>>("`it::Leaf` was u64, but is now i64");
+    misreads::<Guarded<u64>, Guarded<i64>>("`it.last` was u64, but is now i64");
     misreads::<Alias, Swapped>("`it.from|payer` has changed position");
     misreads::<Aliased, Inserted>("the variant `Guest|Visitor` of `it` has changed position");
-    misreads::<BTreeMap<Never, u64>, BTreeMap<Never, i64>>("`it[].value` was u64, and is i64");
-    misreads::<(Name, Box<str>, u64), (Name, Box<str>, i64)>("`it.2` was u64, and is i64");
+    misreads::<BTreeMap<Never, u64>, BTreeMap<Never, i64>>("`it[].value` was u64, but is now i64");
+    misreads::<(Name, Box<str>, u64), (Name, Box<str>, i64)>("`it.2` was u64, but is now i64");
     misreads::<Guarded<Pay<u64>>, Guarded<Swapped>>("`it.last.from` has changed position");
     misreads::<BTreeMap<(Role, String), u64>, BTreeMap<(Role, String), i64>>(
-        "`it[].value` was u64, and is i64",
+        "`it[].value` was u64, but is now i64",
     );
 }
 

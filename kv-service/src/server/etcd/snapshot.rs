@@ -88,7 +88,7 @@ fn joined<T>(result: Result<io::Result<T>, tokio::task::JoinError>) -> io::Resul
 }
 
 fn failed(error: &io::Error) -> Status {
-    Status::new(Code::Internal, format!("the snapshot cannot be written: {error}"))
+    Status::new(Code::Internal, format!("cannot write the snapshot: {error}"))
 }
 
 /// Handles a `Snapshot` call by streaming a backup in chunks.

@@ -64,7 +64,7 @@ impl Query {
         let bytes = |name| find(name).map(|value| percent_decode_str(value).collect::<Vec<u8>>());
         let number = |name: &str, default: u64| {
             let invalid =
-                |_| Status::new(Code::InvalidArgument, format!("{name} is invalid (expected a number)"));
+                |_| Status::new(Code::InvalidArgument, format!("the {name} parameter must be a number"));
             find(name).map_or(Ok(default), str::parse).map_err(invalid)
         };
         Ok(Self {

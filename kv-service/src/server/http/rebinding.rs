@@ -24,7 +24,7 @@ pub(super) fn refusal(api: &Api, path: &str, headers: &HeaderMap) -> Option<Resp
     if is_for_keys && !api.policy.config.has_json_gateway {
         return Some(text(
             StatusCode::NOT_FOUND,
-            "--no-json-gateway turns the key browser off: use kvctl ls\n",
+            "the key browser is disabled by --no-json-gateway: use kvctl ls\n",
         ));
     }
     if api.connection.is_encrypted() || is_own_host(api, host(headers)) {

@@ -158,7 +158,7 @@ impl State {
         // The buffer is swapped with the connection's, which may have different limits.
         self.frames.set_limits(self.limits);
         if let Err(error) = self.frames.push(&self.head, [&data]) {
-            tracing::error!(%error, "a reply exceeds the limits of the protocol; closing the connection");
+            tracing::error!(%error, "a response exceeds the protocol's size limit; closing the connection");
             self.broken = true;
         }
         // Rounding up to whole pages updates the shared counters less often.

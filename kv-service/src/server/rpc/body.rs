@@ -58,9 +58,7 @@ impl Http1Body {
             self.0 = None;
         }
         Poll::Ready(
-            data.map_err(|error| {
-                Status::new(Code::Unavailable, format!("the request cannot be read: {error}"))
-            }),
+            data.map_err(|error| Status::new(Code::Unavailable, format!("cannot read the request: {error}"))),
         )
     }
 }

@@ -19,7 +19,7 @@ pub(crate) fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Status
 
 /// The request cannot be decoded.
 pub(super) fn malformed(error: &dyn std::error::Error) -> Status {
-    invalid(format!("the request is not valid: {error}"))
+    invalid(format!("invalid request: {error}"))
 }
 
 /// The error for a request that fails because the cluster has no leader.
@@ -47,7 +47,8 @@ pub(crate) fn too_many_clients() -> Status {
 pub(crate) fn no_memory_for_clients() -> Status {
     Status::new(
         Code::Unavailable,
-        "the node has reached the maximum number of clients that its memory allows: use another node, or delete keys",
+        "the node has reached the maximum number of clients that its memory allows: use another node, or delete \
+         keys to free memory",
     )
 }
 
@@ -227,7 +228,8 @@ pub(crate) fn outcome(outcome: Outcome) -> Status {
         Outcome::CopiesTooMuch { bytes, most } => Status::new(
             Code::ResourceExhausted,
             format!(
-                "the request would copy, return or need {bytes} bytes or more (the limit is {most}); nothing was changed: split the request into smaller key ranges"
+                "the request would use or return at least {bytes} bytes (the limit is {most}), so nothing was \
+                 changed: split the request into smaller key ranges"
             ),
         ),
         other => Status::new(Code::Internal, format!("unexpected result from the store: {other:?}")),

@@ -76,5 +76,5 @@ pub(crate) fn is_probe(path: &str) -> bool {
 }
 
 pub(super) fn too_long(found: usize, limit: usize) -> Status {
-    Status::new(Code::ResourceExhausted, format!("the request has {found} bytes (expected at most {limit})"))
+    Status::new(Code::ResourceExhausted, format!("the request is too large ({found} bytes, maximum {limit})"))
 }

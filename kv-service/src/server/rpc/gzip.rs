@@ -62,8 +62,7 @@ impl Gunzip {
 
     fn reserve(&mut self, length: usize, overhead: usize) -> Result<(), Status> {
         if length > self.max_bytes {
-            let text =
-                format!("the decompressed request is too long (expected at most {} bytes)", self.max_bytes);
+            let text = format!("the decompressed request is too large (maximum {} bytes)", self.max_bytes);
             return Err(Status::new(Code::ResourceExhausted, text));
         }
         self.memory.try_resize(length + overhead).then_some(()).ok_or_else(too_many_requests)
@@ -71,7 +70,7 @@ impl Gunzip {
 }
 
 fn corrupt(error: io::Error) -> Status {
-    Status::new(Code::Internal, format!("the request cannot be decompressed: {error}"))
+    Status::new(Code::Internal, format!("cannot decompress the request: {error}"))
 }
 
 #[cfg(test)]

@@ -109,7 +109,8 @@ pub(crate) async fn unless_too_large<T>(
     }
     Err(Status::new(
         Code::Unavailable,
-        "the keys have changed too much while the client was reading the response: read faster",
+        "the response was aborted to free memory, because the keys have changed too much while the client was \
+         reading it: retry and read faster",
     ))
 }
 

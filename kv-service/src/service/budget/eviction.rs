@@ -137,7 +137,8 @@ impl Account {
             tracing::warn!(
                 streams,
                 bytes,
-                "reset streams with unread responses to free memory: fix these clients, or raise --request-memory"
+                "streams with unread responses were reset to free memory: fix the clients that are not reading, \
+                 or raise --request-memory"
             );
         }
     }

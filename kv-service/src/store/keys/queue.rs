@@ -71,7 +71,7 @@ impl<T: Clone + Default> Queue<T> {
 
     /// Removes the first item. The queue must not be empty.
     pub(super) fn pop(&mut self) -> T {
-        assert!(self.start < self.end, "the queue is not empty");
+        assert!(self.start < self.end, "cannot pop from an empty queue");
         const LAST: usize = WIDTH - 1;
         let (item, path) = (mem::take(self.slot(self.start)), self.locate(self.start));
         let roots = Arc::make_mut(&mut self.roots);

@@ -136,7 +136,11 @@ impl Etcd {
 
     pub(super) async fn snapshot(&self, file: &mut File) -> Result<(), Objection> {
         let failed = |error: String| self.failure("a snapshot", &error);
-        let unwritable = |error| Objection::NotChecked(format!("cannot write the copy: {error}; set TMPDIR"));
+        let unwritable = |error| {
+            Objection::NotChecked(format!(
+                "cannot write a temporary copy of etcd's database: {error}; set TMPDIR to another directory"
+            ))
+        };
         let mut call =
             self.grpc.open("etcdserverpb.Maintenance/Snapshot").map_err(|error| failed(error.to_string()))?;
         call.send(&SnapshotRequest::default());

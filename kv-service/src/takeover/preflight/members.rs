@@ -38,8 +38,8 @@ pub(super) fn check_list(position: &Position, listed: &[Listed]) -> Result<(), S
     let live: BTreeSet<_> = listed.iter().map(|member| describe(member.id, &member.peer_ur_ls)).collect();
     if recorded != live {
         return Err(format!(
-            "etcd lists the members {live:?}, but its files have {recorded:?}: remove any member that never started, or \
-             migrate by restoring a snapshot"
+            "the running etcd lists the members {live:?}, but its data directory records {recorded:?}: remove \
+             any member that never started, or migrate by restoring a snapshot"
         ));
     }
     // A member that never started has no name yet.
@@ -67,8 +67,8 @@ async fn probe(connector: &dyn Connector, member: &Member, position: &Position) 
         return Ok(());
     }
     Err(format!(
-        "the takeover needs every member, but cannot reach {} at {address} ({problem}): start it, check its peer URL and \
-         certificate, or run etcdctl member remove {:x}",
+        "cannot reach {} at {address} ({problem}), and the takeover needs every member. Start that member, or \
+         check its peer URL and certificate. If it is gone for good, run etcdctl member remove {:x}",
         member.label(),
         member.id
     ))
@@ -100,7 +100,9 @@ pub(super) async fn compare(
     let etcd = match Etcd::connect(&urls, credentials, Some(member.id)).await {
         Ok(etcd) => etcd,
         Err(error) => {
-            return Ok(format!("note: only the takeover can compare the keys with {name} ({error})"));
+            return Ok(format!(
+                "note: cannot connect to {name} ({error}), so its keys will not be compared until the takeover"
+            ));
         }
     };
     let revision = store.stats().revision;
@@ -109,7 +111,7 @@ pub(super) async fn compare(
         Ok(Some(key)) => format!("{name} differs from this member at revision {revision}, in key {key:?}"),
         // This is divergence, not lag: the linearizable read waited for every entry in this member's copy.
         Err(error) if error.contains("future revision") => {
-            format!("{name} lacks this member's revision {revision}")
+            format!("this member is at revision {revision}, which {name} does not have")
         }
         Err(error) => return Err(Objection::Outdated(format!("cannot read the keys of {name}: {error}"))),
     };

@@ -93,7 +93,7 @@ impl Preflight<'_> {
         let source = Source::new(directory, settings).map_err(Objection::NotReady)?;
         if source.position.members.len() > 1 {
             return Err(Objection::NotChecked(
-                "etcd is not running on this member, so it cannot be compared with the others: start etcd"
+                "cannot compare this member with the others because etcd is not running on it: start etcd"
                     .to_owned(),
             ));
         }
@@ -111,7 +111,9 @@ impl Preflight<'_> {
         let position = source.position.clone();
         if !self.settings.is_alone {
             if local.members().await? != listed {
-                return Err(Objection::Outdated("the members have changed".to_owned()));
+                return Err(Objection::Outdated(
+                    "the cluster membership changed during the check".to_owned(),
+                ));
             }
             members::check_list(&position, &listed).map_err(Objection::NotReady)?;
             members::check_reachable(self.peers, &position).await.map_err(Objection::NotReady)?;
@@ -142,7 +144,8 @@ impl Preflight<'_> {
         let directory = directory.map_err(|error| Objection::Outdated(reason(error)))?;
         if directory.log.member_id != local.member_id() {
             return Err(Objection::NotChecked(format!(
-                "{} is member {:x}, but the WAL belongs to member {:x}: pass all of this member's settings",
+                "etcd at {} is member {:x}, but the local WAL belongs to member {:x}: pass all of this member's \
+                 settings so that the preflight connects to the right etcd",
                 local.url,
                 local.member_id(),
                 directory.log.member_id

@@ -52,8 +52,8 @@ pub(super) fn check_memory(needed: u64, database_bytes: u64) -> Result<(), Strin
     let spare = available.saturating_sub(database_bytes) / 4 * 3;
     if needed > spare {
         return Err(format!(
-            "the dry run needs {} MiB of memory, but only {} MiB can be spared while etcd is running: add memory, run it outside etcd's \
-             container, or compact and defragment etcd",
+            "the dry run needs {} MiB of memory, but only {} MiB can be spared while etcd is running: add \
+             memory, do the dry run outside etcd's container, or compact and defragment etcd",
             needed.div_ceil(MIB),
             spare / MIB
         ));

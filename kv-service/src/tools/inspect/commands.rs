@@ -35,7 +35,7 @@ impl CommandFormatter {
             Command::SkipRevisions { to } => format!("skip the revisions before {to}"),
             Command::ChangeAccess { change, .. } => access(change),
             Command::EndSessions { idle_since } => {
-                format!("end the sessions without a request since the cluster time {idle_since} µs")
+                format!("end the sessions idle since cluster time {idle_since} µs")
             }
         }
     }

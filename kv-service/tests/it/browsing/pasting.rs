@@ -133,7 +133,7 @@ async fn the_advice_for_imports_and_authentication_reaches_the_same_cluster() {
     cluster.leader().await;
     output(&cluster, "put a 1").await;
     let refused = cluster.kvctl(&["import", "--from-etcd", &cluster.nodes[0].client]).await;
-    bash(&cluster, &after(&refused.err, "first, with ")).succeeds();
+    bash(&cluster, &after(&refused.err, "first with ")).succeeds();
     assert_eq!(output(&cluster, "ls").await, "");
 
     let enable = after(&cluster.kvctl(&["user", "list"]).await.err, ", run ");

@@ -18,9 +18,9 @@ async fn a_follower_with_another_directory_reports_it_also_after_a_restart() {
     }
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
-    cluster.nodes[leader].says("for a bucket, write s3://my-bucket").await;
+    cluster.nodes[leader].says("if you meant a bucket, write s3://my-bucket").await;
     let node = &mut cluster.nodes[follower];
-    node.says("for a bucket, write s3://my-bucket").await;
+    node.says("if you meant a bucket, write s3://my-bucket").await;
     // Record that the target has lacked entry 1 for an hour. A unit test in monitor.rs lets the lag build up instead,
     // on a paused clock.
     let since_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 - 3_600_000;
@@ -28,7 +28,7 @@ async fn a_follower_with_another_directory_reports_it_also_after_a_restart() {
         .unwrap();
     node.restart_with(&[]);
     node.says("s behind").await;
-    assert!(fails(node, true).await.contains("it is backing up to a different location"));
+    assert!(fails(node, true).await.contains("are using different backup locations"));
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
     assert!(doctor.code == Some(1) && doctor.out.contains("the backup to my-bucket"), "{doctor:?}");
 
@@ -59,7 +59,10 @@ async fn an_empty_cluster_beside_an_earlier_backup_is_reported_but_a_restored_on
     cluster.nodes[0].start();
     cluster.nodes[0].says("but this cluster started empty").await;
     let doctor = cluster.kvctl(&["doctor", "--seconds", "0"]).await;
-    assert!(doctor.code == Some(1) && doctor.out.contains("also has the earlier cluster"), "{doctor:?}");
+    assert!(
+        doctor.code == Some(1) && doctor.out.contains("also has a backup of the earlier cluster"),
+        "{doctor:?}"
+    );
 }
 
 #[tokio::test]

@@ -104,7 +104,7 @@ async fn voters_report_a_recovered_learner_and_stop_for_it_only_if_they_were_los
             continue;
         }
         for node in &cluster.nodes[..3] {
-            notes(node, "has a quorum and continues").await;
+            notes(node, "cluster still has a quorum").await;
         }
         cluster.nodes[..3].iter_mut().for_each(Node::kill);
         for node in &mut cluster.nodes[..3] {

@@ -47,7 +47,7 @@ async fn requests_can_be_compressed_with_gzip() {
         call.next().await
     };
     let error = put(&vec![0; 2 * MAX_COMMAND_BYTES]).await.unwrap_err().to_string();
-    assert!(error.contains("decompressed request is too long"), "{error}");
+    assert!(error.contains("decompressed request is too large"), "{error}");
     for count in [1, 100_000] {
         let value: Vec<_> = (0..count).flat_map(u32::to_le_bytes).collect();
         put(&value).await.unwrap();
@@ -172,7 +172,7 @@ async fn each_call_accepts_the_headers_of_old_clients_on_every_request() {
         // A message that cannot be decoded ends each call, and only the call's handler can report it.
         let (message, expected): (&[u8], _) = match path.rsplit('/').next() {
             Some("Put" | "Range" | "Snapshot") => (b"\0\0\0\0\x03\n\x01a", "grpc-status\x010"),
-            _ => (b"\0\0\0\0\x01\xff", "the request is not valid"),
+            _ => (b"\0\0\0\0\x01\xff", "invalid request: "),
         };
         frame(&mut output, HEADERS, END_HEADERS, stream, &old_headers(stream, &format!("/{path}")));
         frame(&mut output, DATA, END_STREAM, stream, message);

@@ -157,12 +157,12 @@ async fn an_import_stops_when_the_revisions_would_differ() {
     source.put("key", "2").await.unwrap();
     written.nodes[0].has_applied("key", b"2").await;
     written.client().put("key", "other").await.unwrap();
-    fails_with(moving, "is at revision 4 (expected 3").await;
+    fails_with(moving, "is at revision 4, but should be at revision 3").await;
     source.put("key", [0; 50_000]).await.unwrap();
     fails_with(import(&written, &old), "the clusters differ starting at key").await;
 
     source.put("key", [1; 50_000]).await.unwrap();
-    fails_with(import(&small, &old), "is at revision 6 (expected 5").await;
+    fails_with(import(&small, &old), "is at revision 6, but should be at revision 5").await;
     source.compact(5).await.unwrap();
     fails_with(import(&late, &old), "compacted").await;
 }

@@ -77,7 +77,7 @@ async fn the_directory_of_a_stopped_member_converts_with_its_last_write() {
 
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     let before = directory::contents(&dir);
-    convert(&dir, &dir.join("snap/converted"), "etcd", None).fails(1, &["in its directory"]);
+    convert(&dir, &dir.join("snap/converted"), "etcd", None).fails(1, &["inside the source directory"]);
     convert(&dir, &file.join("missing"), "etcd", None).fails(1, &["cannot write the file"]);
     convert(&dir.join("log"), &file, "etcd", None).fails(1, &["contains no kvd log"]);
     for format in ["kvd", "etcd"] {

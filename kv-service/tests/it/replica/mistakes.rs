@@ -58,11 +58,14 @@ async fn a_program_that_would_misread_the_data_neither_starts_nor_joins_nor_writ
     old.pop().unwrap().stop().await.unwrap();
     let refusal = start::<List<i64>>(&site, 2, None).await.err().unwrap();
     assert!(matches!(refusal, StartError::ChangedTypes { .. }));
-    assert!(refusal.to_string().contains("`command` was u64, and is i64; `state[]` was"), "{refusal}");
+    assert!(refusal.to_string().contains("`command` was u64, but is now i64; `state[]` was"), "{refusal}");
 
     let _newcomer = start::<List<i64>>(&site, 3, None).await.unwrap();
     let refusal = old[0].add_member(&site.addresses[3]).await;
-    assert!(matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("is i64")), "{refusal:?}");
+    assert!(
+        matches!(&refusal, Err(MemberError::Refused(text)) if text.contains("is now i64")),
+        "{refusal:?}"
+    );
 
     // Without its record, the replica learns the types from the other members.
     std::fs::remove_file(site.dir.path().join("2/types")).unwrap();

@@ -145,7 +145,7 @@ async fn a_database_without_its_log_is_refused_and_a_log_without_its_database_re
     let [raft, database, away] = ["0/raft", "0/texts.redb", "away"].map(|name| site.dir.path().join(name));
     fs::rename(&raft, &away).unwrap();
     assert!(!Process::start(&site, 0).child.wait().await.unwrap().success());
-    assert!(log(&site, 0).contains("start with the log that belongs to this state"), "{}", log(&site, 0));
+    assert!(log(&site, 0).contains("Start with the log that belongs to this state"), "{}", log(&site, 0));
     fs::remove_dir_all(&raft)
         .and_then(|()| fs::rename(&away, &raft))
         .and_then(|()| fs::remove_file(database))

@@ -76,7 +76,7 @@ pub enum ChangeError {
     NoVoter,
     /// There would be too many members. Members that are being removed count towards the limit until the
     /// change is complete. Divide the change into several changes.
-    #[error("the change would need {found} members, counting those being removed (expected at most {limit})")]
+    #[error("the change would need {found} members, counting those being removed, but the limit is {limit}")]
     TooManyMembers {
         /// The number of members, including those that leave.
         found: usize,
@@ -86,7 +86,7 @@ pub enum ChangeError {
     /// The configuration is too long for an entry. Use shorter names and addresses, or increase
     /// [`Options::max_entry_bytes`](crate::Options::max_entry_bytes) as described for
     /// [`ProposeError::TooLarge`](crate::ProposeError::TooLarge).
-    #[error("the configuration would take {found} bytes (expected at most {limit})")]
+    #[error("the configuration would take {found} bytes, but the limit is {limit}")]
     TooLarge {
         /// The length of the configuration in bytes.
         found: usize,
@@ -101,7 +101,8 @@ pub enum ChangeError {
     },
     /// The member's binary is too old for the formats that the cluster uses.
     #[error(
-        "node {id} supports cluster versions up to {found} (expected at least {needed}): upgrade its binary first"
+        "node {id} supports cluster versions up to {found}, but version {needed} is required: upgrade its binary \
+         first"
     )]
     TooOld {
         /// The member whose binary is too old.
@@ -112,7 +113,7 @@ pub enum ChangeError {
         needed: u32,
     },
     /// The previous change is not complete. Retry when it is complete.
-    #[error("the change at entry {index} is not complete")]
+    #[error("the previous change (entry {index}) is not complete")]
     InProgress {
         /// The index of the newest configuration entry, which is joint or not committed yet.
         index: LogIndex,
@@ -122,7 +123,7 @@ pub enum ChangeError {
     #[error("the leader has not committed an entry of its own term yet")]
     TooEarly,
     /// The current configuration differs from [`ExtraChange::based_on`]. Recompute the change and retry.
-    #[error("the members have changed in the meantime")]
+    #[error("the membership has changed since this request was prepared")]
     Outdated,
 }
 

@@ -54,7 +54,12 @@ impl ApplyHistory {
         if expected == Some(entry) {
             return Ok(());
         }
-        let what = || format!("a node applies {entry:?} after entry {after}, another node {expected:?}");
+        let what = || {
+            format!(
+                "a node applies {entry:?} after entry {after}, but another node applied {expected:?} at that \
+             position"
+            )
+        };
         Rule::StateMachineSafety.require(place == self.entries.len(), what)?;
         self.entries.push(entry);
         ticket.map_or(Ok(()), |ticket| self.check_proposal(entry, ticket))
@@ -64,10 +69,10 @@ impl ApplyHistory {
         let AppliedEntry { id, reply, .. } = entry;
         let proposal = self.proposal(ticket);
         if let Some((first, _)) = proposal.applied {
-            let what = format!("proposal {} is applied at {first} and at {id}", ticket.0);
+            let what = format!("proposal {} is applied twice, at entries {first} and {id}", ticket.0);
             return Err(Violation::new(Rule::ExactlyOnce, what));
         }
-        let what = || format!("proposal {} is applied at {id}, although it was refused", ticket.0);
+        let what = || format!("proposal {} is applied at entry {id}, although it was refused", ticket.0);
         Rule::TruthfulAnswers.require(!proposal.is_refused, what)?;
         proposal.applied = Some((id, reply));
         let Command { client, seq, .. } = proposal.command;
@@ -78,7 +83,8 @@ impl ApplyHistory {
         if first != id && reply == expected {
             mark!(DuplicateServed);
         }
-        let what = || format!("command {seq} of client {client} takes effect at {first} and at {id}");
+        let what =
+            || format!("command {seq} of client {client} takes effect twice, at entries {first} and {id}");
         Rule::ExactlyOnce.require(reply == expected, what)
     }
 

@@ -222,7 +222,8 @@ impl Checker {
             configurations.clear();
         }
         if let Some(from) = write.truncate_from.filter(|from| *from <= log.last().index) {
-            let what = || format!("{} leads, and removes its entries from index {from} on", name(node));
+            let what =
+                || format!("{} truncates its log from index {from} while it is the leader", name(node));
             Rule::LeaderAppendOnly.require(committed.is_none(), what)?;
             mark!(EntriesTruncated);
             if log.last().index.since(from) >= 9 {
@@ -340,12 +341,17 @@ impl Checker {
         let Some(newest) = running.snapshots.latest() else { return Ok(()) };
         let last = newest.meta.last;
         if node.disk_hard_state().current_term < last.term {
-            return Err(not_durable(node, &format!("publishes a snapshot through entry {last}")));
+            return Err(not_durable(node, &format!("publishes a snapshot up to entry {last}")));
         }
         let other = self.snapshots.entry(last.index).or_insert_with(|| newest.clone());
         let part = if other.meta.configuration == newest.meta.configuration { "state" } else { "members" };
-        let what =
-            || format!("the snapshot of {} at {last} differs from others in its {part}", name(node.id));
+        let what = || {
+            format!(
+                "the snapshot of {} at entry {last} does not have the same {part} as other snapshots at that \
+                 index",
+                name(node.id)
+            )
+        };
         Rule::StateMachineSafety.require(*other == newest, what)
     }
 }
@@ -356,7 +362,9 @@ fn term_fell(node: NodeId, before: Term, after: Term) -> Violation {
 }
 
 fn not_written(node: NodeId, found: EntryId, expected: EntryId) -> Violation {
-    let what =
-        format!("the log of {} ends at {found}, but the log that it wrote ends at {expected}", name(node));
+    let what = format!(
+        "the log of {} ends at entry {found}, but its writes to the log store end at entry {expected}",
+        name(node)
+    );
     Violation::new(Rule::LogIsWritten, what)
 }

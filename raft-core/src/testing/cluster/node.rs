@@ -105,7 +105,9 @@ impl SimNode {
     ) -> Result<(), Box<dyn Error>> {
         let base = self.log_image.base();
         if base.index > self.snapshot_on_disk().max(self.damaged_snapshot) {
-            return Err(format!("its log starts after {base}, but no snapshot has covered that entry").into());
+            return Err(
+                format!("its log starts after entry {base}, but no snapshot has covered that entry").into()
+            );
         }
         let events = Events::default();
         let (push_log, push_snapshot) = (Arc::clone(&events), Arc::clone(&events));

@@ -107,7 +107,8 @@ impl RealStores {
         if image.is_recovered_as(&found) {
             return Ok(found);
         }
-        let lost = format!("the log recovers {found:?}, but {:?} was durable", image.recovered());
+        let lost =
+            format!("the log store recovered {found:?}, but the durable state was {:?}", image.recovered());
         Err(Arc::new(io::Error::other(lost)))
     }
 
@@ -266,8 +267,10 @@ impl State {
         self.restart(surviving);
         let (found, published) = (self.newest_snapshot(), self.published);
         if self.stores.is_ok() && found < published {
-            let lost =
-                format!("the newest snapshot ends at {found}, but one through {published} was published");
+            let lost = format!(
+                "the newest snapshot ends at entry {found}, but a snapshot up to entry {published} was \
+                     published"
+            );
             self.stores = Err(Arc::new(io::Error::other(lost)));
         }
         self.published = found;

@@ -137,7 +137,13 @@ impl Cluster {
                 // A node may report a membership change as successful only after it has committed the change.
                 let raft = running.driver.raft();
                 let is_here = raft.term_at(entry.index).is_none_or(|term| term == entry.term);
-                let what = || format!("{} reports a change at {entry}, which it has not committed", name(id));
+                let what = || {
+                    format!(
+                        "{} reports that the membership change at entry {entry} succeeded, but has not committed \
+                     that entry",
+                        name(id)
+                    )
+                };
                 Rule::TruthfulAnswers.require(is_here && entry.index <= raft.commit_index(), what)
             }
             Outcome::Proposal { ticket, result } => {

@@ -59,7 +59,7 @@ fn damaged_entry<H: LogHarness>(mut session: Session<H>, index: u64) -> Checked 
     }
     session.close();
     let is_damaged = session.harness.damage(&payload(1, index)).is_some_and(|copies| copies > 0);
-    let found = "the medium does not hold the payload of a durable entry";
+    let found = "cannot find the payload of a durable entry on the storage medium";
     session.check.require(is_damaged, LogSentence::Verified, found)?;
     let recovered = session.open_again(LogSentence::Damage)?;
     let damaged_index = LogIndex(index);

@@ -45,7 +45,7 @@ fn fill_up<H: LogHarness>(session: &mut Session<H>) -> Checked {
 fn make_room<H: LogHarness>(session: &mut Session<H>) -> Checked {
     session.harness.set_full(false);
     session.settle()?;
-    let found = "the disk has free space again, but the store does not report it";
+    let found = "the disk has free space again, but the store still reports a full disk";
     session.check.require(!session.reports_full, LogSentence::Full, found)?;
     session.expect_contents()
 }

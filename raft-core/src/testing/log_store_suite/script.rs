@@ -102,7 +102,7 @@ fn resets() -> [Script; 2] {
     let [ahead, further, inside] = [40, 90, 8].map(|index| EntryId::new(Term(3), LogIndex(index)));
     [
         (
-            "a reset after the log",
+            "a reset past the end of the log",
             vec![
                 vec![reset(ahead, [])],
                 vec![append([block(3, 41, 50)])],

@@ -151,7 +151,10 @@ impl<H: LogHarness> Session<H> {
         match (events.pop(), events.is_empty()) {
             (Some(LogEvent::Read { id, answer }), true) if id == request.id => Ok(answer),
             (event, _) => {
-                let found = format!("read {request:?} ends with {event:?} after {events:?}");
+                let found = format!(
+                    "read {request:?} should produce only its Read event, but produced {events:?} followed by \
+                     {event:?}"
+                );
                 Err(self.check.failure(LogSentence::Reads, found))
             }
         }
@@ -173,7 +176,8 @@ impl<H: LogHarness> Session<H> {
             let [found, expected] =
                 [&found, &expected].map(|entries| entries.get(same).map(|entry| entry.id));
             let found = format!(
-                "entry {same} returned by {request:?} is {found:?}, expected {expected:?} with its original contents"
+                "read {request:?} returned {found:?} at position {same}; expected {expected:?} with its original \
+                 contents"
             );
             return Err(self.check.failure(LogSentence::Reads, found));
         }
@@ -211,7 +215,8 @@ impl<H: LogHarness> Session<H> {
             let shorter =
                 self.durable.compacted(now.prev()).filter(|_| now > first && now.prev() <= self.may_drop);
             let found = format!(
-                "the store reported Compacted with first entry {now}, but may only remove entries through {}",
+                "the store reported Compacted with first index {now}, although it may only remove entries up to \
+                 index {}",
                 self.may_drop
             );
             self.durable = shorter.ok_or_else(|| self.check.failure(LogSentence::Compaction, found))?;
@@ -225,7 +230,8 @@ impl<H: LogHarness> Session<H> {
         let request = self.ask(index, index, usize::MAX);
         let answer = self.answer(&request)?;
         let is_compacted = matches!(answer, Err(ReadFailure::Compacted { first: found }) if found == first);
-        let found = format!("a read at {index} returned {answer:?}, but the log starts at {first}");
+        let found =
+            format!("a read at index {index} returned {answer:?}, although the log starts at index {first}");
         self.check.require(is_compacted, LogSentence::Compacted, found)
     }
 

@@ -82,5 +82,5 @@ pub(in crate::testing) fn not_durable(node: &impl Sender, does: &str) -> Violati
 pub(in crate::testing) fn describe_disk(hard_state: HardState, last: EntryId) -> String {
     let vote =
         hard_state.voted_for.map_or_else(|| "no vote".to_owned(), |id| format!("vote for {}", name(id)));
-    format!("term {}, {vote}, log to {last}", hard_state.current_term)
+    format!("term {}, {vote}, log up to entry {last}", hard_state.current_term)
 }

@@ -40,8 +40,11 @@ pub(in crate::testing) fn check_commit<'a>(
     }
     voters.retain(|id| has_on_disk(*id));
     let holders: Vec<String> = voters.into_iter().map(name).collect();
-    let what =
-        format!("{} commits entry {entry}, which only [{}] have on disk", name(node), holders.join(", "));
+    let what = format!(
+        "{} commits entry {entry}, but the entry is durable only on [{}]",
+        name(node),
+        holders.join(", ")
+    );
     Err(Violation::new(Rule::CommitQuorum, what))
 }
 

@@ -199,7 +199,11 @@ impl LogImage {
     }
 
     fn truncate_from(&mut self, from: LogIndex) {
-        assert!(from > self.base.index, "truncate from {from}, but the log starts after {}", self.base);
+        assert!(
+            from > self.base.index,
+            "cannot truncate from index {from}: the log starts after entry {}",
+            self.base
+        );
         drop(self.damaged.split_off(&from));
         while self.last().index >= from {
             let block = self.blocks.pop_back().expect("the last entry lies after the base");
@@ -211,7 +215,11 @@ impl LogImage {
 
     fn append(&mut self, block: Block) {
         let last = self.last();
-        assert_eq!(block.first_index(), last.index.next(), "appended entries leave a gap after {last}");
+        assert_eq!(
+            block.first_index(),
+            last.index.next(),
+            "appended entries do not directly follow the last entry, {last}"
+        );
         self.blocks.push_back(block);
         self.make_up_for_lost();
     }

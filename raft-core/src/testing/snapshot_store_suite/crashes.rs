@@ -51,7 +51,8 @@ fn crash_and_go_on<H: SnapshotHarness>(
         events.iter().any(|event| matches!(event, SnapshotEvent::Created(_) | SnapshotEvent::Published(_)));
     let latest = session.store().latest();
     let is_new = latest.as_ref() == Some(&shipment.info);
-    let found = format!("the new snapshot was reported, but after the crash the newest is {latest:?}");
+    let found =
+        format!("the new snapshot was reported as durable, and after the crash `latest` returned {latest:?}");
     session.check.require(is_new || !reported, SnapshotSentence::DurableFirst, found)?;
     if is_new {
         session.newest = latest;

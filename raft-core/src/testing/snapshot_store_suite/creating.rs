@@ -4,11 +4,11 @@ use super::session::Session;
 use super::{Checked, SnapshotHarness, SnapshotSentence};
 
 pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checked {
-    one_by_one(Session::open("creating one by one", fresh())?)?;
-    in_turn(Session::open("creating two at once", fresh())?)?;
+    one_by_one(Session::open("creating snapshots one at a time", fresh())?)?;
+    in_turn(Session::open("creating two snapshots at once", fresh())?)?;
     the_same_everywhere(
-        Session::open("creating on one node", fresh())?,
-        Session::open("creating on another node", fresh())?,
+        Session::open("creating a snapshot on one node", fresh())?,
+        Session::open("creating the same snapshot on another node", fresh())?,
     )
 }
 
@@ -27,7 +27,7 @@ fn in_turn<H: SnapshotHarness>(mut session: Session<H>) -> Checked {
     }
     let events = session.events();
     let [first, second] = &events[..] else {
-        let found = format!("expected one event for each of two snapshots, got {events:?}");
+        let found = format!("creating two snapshots produced {events:?} instead of one event per snapshot");
         return Err(session.check.failure(SnapshotSentence::Reported, found));
     };
     session.expect_created(first, 3)?;

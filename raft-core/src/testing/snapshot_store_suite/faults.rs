@@ -17,7 +17,7 @@ pub(super) fn check<H: SnapshotHarness>(fresh: &mut impl FnMut() -> H) -> Checke
         return Ok(skipped);
     }
     damaged_snapshot(Session::open("a damaged snapshot", fresh())?)?;
-    retention(Session::open("keeping the newest two", fresh())?)?;
+    retention(Session::open("keeping the two newest snapshots", fresh())?)?;
     Ok(skipped)
 }
 

@@ -19,7 +19,7 @@ fn whole<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment) -> Ch
     session.receive(shipment)?;
     session.reopen(SnapshotSentence::Served)?;
     let sent_on = session.shipment()?;
-    let found = "the store serves a received snapshot with different bytes";
+    let found = "the snapshot that the store serves differs from the snapshot that it received";
     session.check.require(sent_on == *shipment, SnapshotSentence::Canonical, found)?;
     session.create(31)
 }
@@ -52,7 +52,7 @@ fn wrong_chunks<H: SnapshotHarness>(mut session: Session<H>, shipment: &Shipment
     session.check.require(refused_all, SnapshotSentence::ChunkRefused, "an invalid chunk was accepted")?;
     for number in 1..shipment.info.chunk_count() {
         sink.write_chunk(number, &shipment.chunks[number as usize]).map_err(|error| {
-            let found = format!("valid chunks fail after invalid ones: {error}");
+            let found = format!("writing a valid chunk failed after invalid chunks were rejected: {error}");
             session.check.failure(SnapshotSentence::ChunkRefused, found)
         })?;
     }

@@ -20,7 +20,7 @@ impl SnapshotView for State {
         let (head, tail) = self.bytes.split_at(self.bytes.len() / 2);
         out.write_all(head)?;
         if self.fails {
-            return Err(io::Error::other("the state machine cannot be written"));
+            return Err(io::Error::other("simulated failure while serializing the state machine"));
         }
         out.write_all(tail)
     }
@@ -144,7 +144,7 @@ impl<H: SnapshotHarness> Session<H> {
         self.store().publish(shipment.info.clone());
         let event = self.event()?;
         let is_published = matches!(&event, SnapshotEvent::Published(info) if *info == shipment.info);
-        let found = format!("publishing {:?} ends with {event:?}", shipment.info);
+        let found = format!("publishing {:?} reported {event:?}", shipment.info);
         self.check.require(is_published, SnapshotSentence::Reported, found)?;
         self.newest = Some(shipment.info.clone());
         self.expect_serves(SnapshotSentence::Served)
@@ -165,7 +165,7 @@ impl<H: SnapshotHarness> Session<H> {
         let event = self.event()?;
         let fails =
             matches!(event, SnapshotEvent::Failed { last, received: true, .. } if last == info.meta.last);
-        let found = format!("publishing an incomplete snapshot ends with {event:?}");
+        let found = format!("publishing an incomplete snapshot reported {event:?}");
         self.check.require(fails, SnapshotSentence::Ignored, found)?;
         self.expect_serves(SnapshotSentence::NothingLost)
     }
@@ -178,17 +178,24 @@ impl<H: SnapshotHarness> Session<H> {
     fn compare(&mut self) -> Result<(), String> {
         let (expected, store) = (self.newest.clone(), self.store());
         if store.latest() != expected {
-            return Err(format!("latest is {:?}, expected {expected:?}", store.latest()));
+            return Err(format!("`latest` returned {:?} instead of {expected:?}", store.latest()));
         }
         let Some(info) = expected else {
             let nothing = store.source().is_none() && store.reader().is_none();
-            return if nothing { Ok(()) } else { Err("an empty store has a source or a reader".into()) };
+            return if nothing {
+                Ok(())
+            } else {
+                Err("`source` or `reader` returned Some for an empty store".into())
+            };
         };
         let (meta, mut reader) = store.reader().ok_or("`reader` returned None")?;
         let (mut bytes, last) = (Vec::new(), info.meta.last);
         reader.read_to_end(&mut bytes).map_err(|error| format!("the reader fails: {error}"))?;
         if meta != info.meta || bytes != state(last.index.0) {
-            return Err(format!("the reader gives {} bytes that are not the state at {last}", bytes.len()));
+            return Err(format!(
+                "the reader returned a snapshot of {} bytes that does not match the state at entry {last}",
+                bytes.len()
+            ));
         }
         if ship(store)?.info == info { Ok(()) } else { Err("`source` and `latest` disagree".into()) }
     }
@@ -240,7 +247,7 @@ fn ship(store: &impl SnapshotStore) -> Result<Shipment, String> {
     for number in 0..info.chunk_count() {
         let bytes = source.read_chunk(number).map_err(|error| format!("the source fails: {error}"))?;
         if info.chunk_range(number).is_none_or(|(_, length)| length != bytes.len()) {
-            return Err(format!("chunk {number} is {} bytes long", bytes.len()));
+            return Err(format!("chunk {number} has the wrong length ({} bytes)", bytes.len()));
         }
         chunks.push(bytes.to_vec());
     }

@@ -27,7 +27,7 @@ pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Check
     ))?;
     greeting(Session { check: Check("a node that belongs to no cluster yet".into()), harness: fresh() })?;
     unknown(Session::cluster("peers that no configuration lists", fresh(), 3))?;
-    flood(Session::cluster("more messages than fit", fresh(), 2))?;
+    flood(Session::cluster("overflowing the send queue", fresh(), 2))?;
     lost(Session::cluster("a connection that breaks", fresh(), 2))
 }
 
@@ -133,7 +133,7 @@ fn unknown<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let expect = |session: &mut Session<H>, to: u64| {
         let found = session.send(1, to, heartbeat(1));
         let is_refused = matches!(found, Err(SendError::UnknownPeer { to: named }) if named == id(to));
-        let found = format!("sending to node {to} gives {found:?}");
+        let found = format!("sending to node {to} returned {found:?}");
         session.check.require(is_refused, Sentence::UnknownPeer, found)
     };
     expect(&mut session, 9)?;
@@ -186,7 +186,7 @@ fn lost<H: TransportHarness>(mut session: Session<H>) -> Checked {
         .into_iter()
         .any(|event| matches!(event, TransportEvent::Unreachable { peer } if peer == id(2)));
     let got = messages(&session.harness.events(2));
-    let found = format!("the link is cut, but node 2 got {got:?}");
+    let found = format!("node 2 received {got:?} while the link was down");
     session.check.require(got.is_empty(), Sentence::Told, found)?;
     let found = "twenty messages to an unreachable peer were dropped silently";
     session.check.require(!told.is_empty() || unreachable, Sentence::Told, found)?;

@@ -18,7 +18,7 @@ pub(super) fn check<H: TransportHarness>(fresh: &mut impl FnMut() -> H) -> Check
     for fails in broken {
         failing(Session::cluster("a receiver whose disk fails", fresh(), 2), None, Some(fails))?;
     }
-    failing(Session::cluster("a sender whose file is damaged", fresh(), 2), Some(6), None)?;
+    failing(Session::cluster("a sender whose snapshot file is corrupt", fresh(), 2), Some(6), None)?;
     second(Session::cluster("two snapshots to one peer", fresh(), 2))?;
     unknown_peer(Session::cluster("a snapshot to an unknown peer", fresh(), 2))?;
     cut(Session::cluster("a snapshot over a link that breaks", fresh(), 2))
@@ -51,13 +51,16 @@ impl<H: TransportHarness> Session<H> {
     /// `None` for `look` if the offer was not accepted: the transfer must then fail, and only the sender is notified.
     fn ends(&mut self, offer: &SnapshotOffer, look: Option<&Look>) -> Checked<bool> {
         let (sent, received) = (ends(&self.told(1), 2, offer), ends(&self.told(2), 1, offer));
-        let found = format!("the sender got the transfer results {sent:?}, and the receiver {received:?}");
+        let found = format!(
+            "the reported transfer results were {sent:?} on the sender and {received:?} on the receiver"
+        );
         let is_once = sent.len() == 1 && received.len() == usize::from(look.is_some());
         self.check.require(is_once, Sentence::EndsOnce, found)?;
         let finished = look.is_some_and(|look| lock(look).finished);
         let claims_complete = received.contains(&true) || sent[0];
         let found = format!(
-            "`complete` is {sent:?} (sender) and {received:?} (receiver), but the sink has not finished"
+            "`complete` was {sent:?} on the sender and {received:?} on the receiver, although the sink had not \
+             finished"
         );
         self.check.require(finished || !claims_complete, Sentence::TruthfulEnd, found)?;
         let more = ends(&self.told(1), 2, offer).len() + ends(&self.told(2), 1, offer).len();
@@ -94,7 +97,8 @@ fn expect_whole<H: TransportHarness>(
     session.harness.transport(2).accept_snapshot(transfer, sink);
     let complete = session.ends(offer, Some(&look))?;
     let written = lock(&look).written.clone();
-    let found = format!("the transfer of {} bytes fails after the chunks {written:?}", offer.info.length);
+    let found =
+        format!("the transfer of {} bytes failed after chunks {written:?} were written", offer.info.length);
     session.check.require(complete, Sentence::FileArrives, found)?;
     Ok(written)
 }
@@ -110,7 +114,8 @@ fn resumed<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let offer = offer(20, 9_000);
     let mut written = expect_whole(&mut session, &offer, &[0, 3, 4, 12])?;
     written.sort_unstable();
-    let found = format!("the sink had chunks 0, 3, 4 and 12 of 13, and got {written:?}");
+    let found =
+        format!("a sink that already had chunks 0, 3, 4 and 12 (of 13 chunks) was sent chunks {written:?}");
     session.check.require(written == [1, 2, 5, 6, 7, 8, 9, 10, 11], Sentence::FileArrives, found)
 }
 
@@ -148,13 +153,18 @@ fn second<H: TransportHarness>(mut session: Session<H>) -> Checked {
     let offered = session.told(2).iter().any(|event| matches!(event, TransportEvent::SnapshotOffered { .. }));
     let other = !ends(&told, 2, &first).is_empty();
     let found = format!(
-        "the second transfer ended with {ended:?} (offered: {offered}, ended the first transfer: {other})"
+        "the second transfer reported the results {ended:?} (offered to the receiver: {offered}, first transfer \
+         ended: {other})"
     );
     session.check.require(ended == [false] && !offered && !other, Sentence::OneAtATime, found)?;
     let (sink, look) = Sink::new(&first.info, &[], None);
     session.harness.transport(2).accept_snapshot(transfer, sink);
     let complete = session.ends(&first, Some(&look))?;
-    session.check.require(complete, Sentence::OneAtATime, "the second transfer has broken the first one")?;
+    session.check.require(
+        complete,
+        Sentence::OneAtATime,
+        "starting a second transfer made the first transfer fail",
+    )?;
     expect_whole(&mut session, &second, &[]).map(drop)
 }
 

@@ -66,7 +66,7 @@ impl World {
             Rule::BacklogDrains.require(self.now < deadline, || {
                 let waited = self.now.saturating_since(start);
                 format!(
-                    "writes are still delayed {waited:?} after a backlog of {backlog:?}; {}",
+                    "writes are still slow {waited:?} after a burst that should take {backlog:?} to send; {}",
                     self.describe_nodes()
                 )
             })?;

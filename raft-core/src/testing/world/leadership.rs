@@ -53,7 +53,7 @@ impl World {
             self.network.set_cut(isolated, peer, is_mute);
         }
         let duration = self.dice.between(timeout * 2, timeout * WATCHED);
-        let cause = format!("node {} was temporarily cut off from it", isolated + 1);
+        let cause = format!("node {} was temporarily cut off from the leader", isolated + 1);
         self.must_keep(before, duration, &cause)?;
         self.network.heal();
         self.must_keep(before, timeout * WATCHED, &cause)

@@ -26,7 +26,7 @@ macro_rules! faults {
 }
 
 faults! {
-    6 Partition: "Links are cut, in one of many shapes.",
+    6 Partition: "The network is partitioned in one of several patterns.",
     6 Depose: "The leader is cut off, from all peers or all but one, long enough for a new election.",
     6 Clog: "All messages on some links arrive late.",
     6 Crash: "A node loses power.",
@@ -41,12 +41,12 @@ faults! {
     8 DiskFailure: "A disk fails.",
     6 Snapshot: "An operator asks a node for a snapshot.",
     8 DiskFull: "A disk is full for a while.",
-    6 Damage: "An entry or a snapshot on disk is damaged, or the end of a log is lost.",
+    6 Damage: "An entry or a snapshot on disk is corrupted, or the end of a log is lost.",
     12 Wipe: "A node and its disks are lost, and a new node starts.",
     3 Members: "An operator changes the membership.",
     6 Transfer: "An operator transfers leadership.",
     12 FalseAlarm: "A firewall refuses the leader's connections, so other nodes assume that its process has ended.",
-    20 Calm: "No fault strikes for a while.",
+    20 Calm: "No faults are injected for a while.",
 }
 
 /// How often a kind of fault occurs.

@@ -258,7 +258,7 @@ impl World {
             (self.cluster.unanswered() > 0, "a node has not answered a request"),
             (self.cluster.has_busy_service(), "an application is still sending requests"),
             (self.cluster.is_joint(), "the configuration is still joint"),
-            (!is_promoted, "a learner is not promoted"),
+            (!is_promoted, "a learner has not been promoted"),
             (self.cluster.is_led_from_outside(), "the leader is not a voter"),
             (
                 !self.cluster.members().into_iter().all(has_applied_all),

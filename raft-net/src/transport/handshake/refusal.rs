@@ -7,12 +7,13 @@ use super::{NodeLabel, ProtocolRange};
 
 /// Advice to the operator about a lost data directory. An older copy of the directory is unsafe: it may lack the
 /// node's newest vote, so the node could vote twice in one term.
-const LOST_DIRECTORY: &str = "put the directory back in its latest state, never an older copy, which would be missing \
-    votes and acknowledged entries. If that is impossible, the cluster continues without the node while a majority is up";
+const LOST_DIRECTORY: &str = "put the directory back in its latest state. Never restore an older copy, which would be missing votes and \
+     acknowledged entries. If the latest state is unavailable, the cluster continues without the node as long as \
+     it has a quorum";
 
 /// Advice to the operator about a node that is not a member.
-const NEW_MEMBER: &str = "To admit the node, make a single membership change on the leader that adds its id and removes \
-    the id that it replaces, if any";
+const NEW_MEMBER: &str = "To admit the new node, make a single membership change on the leader that adds the new node's id and \
+     removes the id of any node that it replaces";
 
 /// A refusal and the two nodes involved. Both nodes log it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,14 +51,14 @@ pub enum Refusal {
     },
     /// The node has connected to itself.
     #[error(
-        "the node connected to itself: correct the peer's address; or, if this data directory is a copy of another \
-         node's, remove the copy and start with an empty directory"
+        "the node connected to itself: correct the peer's address. If this data directory was copied from \
+         another node, remove the copy and start with an empty directory instead"
     )]
     SameNode,
     /// The two nodes belong to different clusters.
     #[error(
-        "the sender belongs to cluster {sender}, the receiver to cluster {receiver}: correct the address, or the \
-         data directory of one of them"
+        "the sender belongs to cluster {sender}, but the receiver belongs to cluster {receiver}: check the peer \
+         address, and check that each node uses the right data directory"
     )]
     WrongCluster {
         /// The sender's cluster.
@@ -92,8 +93,9 @@ pub enum Refusal {
     /// The node at `address` is a clone: another process was already using its node id. Never sent to older releases,
     /// whose hello has no process identity.
     #[error(
-        "the node at {address} is running with a copy of the data directory of the member at {original}: stop the copy. If the \
-         member has moved, stop its old process, and record the new address in the configuration"
+        "the node at {address} is running with a copy of the data directory of the member at {original}: stop \
+         the copy. If you meant to move the member, stop its old process instead and record the new address in \
+         the cluster configuration"
     )]
     #[non_exhaustive]
     Copy {
@@ -109,11 +111,12 @@ pub enum Refusal {
 fn advice(holder: Option<NodeId>) -> String {
     match holder {
         Some(holder) => format!(
-            "Its name belongs to node {holder}. If the sender was that node and has lost its data directory, \
-             {LOST_DIRECTORY}. {NEW_MEMBER}"
+            "The sender has the same name as node {holder}. If the sender was that node and has lost its data \
+             directory, {LOST_DIRECTORY}. {NEW_MEMBER}"
         ),
         None => format!(
-            "No member has its name. If it contacted the wrong cluster, correct its list of peers to join. {NEW_MEMBER}"
+            "No member has the sender's name. If the sender contacted the wrong cluster, correct its list of \
+             peers to join. {NEW_MEMBER}"
         ),
     }
 }

@@ -113,7 +113,8 @@ fn an_unlisted_node_without_a_cluster_is_refused_with_the_id_of_the_member_that_
     let text =
         Refused { sender: wiped.label(), receiver: NodeLabel { id: id(HERE), name: "n1".into() }, refusal }
             .to_string();
-    for part in ["n1 (000000000000000a)", "n2 (000000000000000b)", "000000000000dead", "never an older copy"]
+    for part in
+        ["n1 (000000000000000a)", "n2 (000000000000000b)", "000000000000dead", "Never restore an older copy"]
     {
         assert!(text.contains(part), "{text}");
     }
@@ -123,7 +124,7 @@ fn an_unlisted_node_without_a_cluster_is_refused_with_the_id_of_the_member_that_
     let refusal = Refusal::UnknownSender { cluster_id: CLUSTER, holder: None };
     assert!(
         refusal.to_string().contains(
-            "correct its list of peers to join. To admit the node, make a single membership change"
+            "correct its list of peers to join. To admit the new node, make a single membership change"
         ),
         "{refusal}"
     );

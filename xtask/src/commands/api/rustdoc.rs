@@ -47,7 +47,7 @@ fn parse(json: &[u8]) -> Result<Crate> {
              or change rustdoc-types in xtask/Cargo.toml to 0.{format_version}",
             env!("CARGO_PKG_RUST_VERSION")
         ),
-        _ => "the file is not the output of rustdoc; remove it and retry".to_owned(),
+        _ => "the file is not valid rustdoc JSON; remove it and retry".to_owned(),
     })
 }
 

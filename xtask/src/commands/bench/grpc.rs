@@ -140,7 +140,8 @@ pub(super) fn run(args: &GrpcArgs, seconds: Option<u32>) -> Result<ExitCode> {
 
 fn distance(args: &GrpcArgs, tools: &Tools) -> Result<ExitCode> {
     command::run(Command::new("unshare").args(["--mount", "--net", "ip", "link", "set", "lo", "up"]))
-        .context("--distance needs iproute2, and root with permission to create namespaces")?;
+        .context("cannot set up a network namespace: --distance needs iproute2 and must run as root with permission \
+             to create namespaces")?;
     let python = tools.grpc_python()?;
     let etcd = args.etcd(tools)?;
     let etcd_version = version(Command::new(&etcd).arg("--version"))
@@ -172,7 +173,7 @@ fn compare(args: &GrpcArgs, seconds: Option<u32>, tools: &Tools, target: &Path) 
     let mut versions = Vec::new();
     // Set up the other tools first, so that any error is reported before the slow kvd build.
     version(Command::new("openssl").arg("version"))
-        .context("install openssl, which is needed to create certificates")?;
+        .context("cannot run openssl, which is needed to create certificates: install openssl")?;
     if !args.kvd_only {
         let etcd = args.etcd(tools)?;
         let version = version(Command::new(&etcd).arg("--version"))
@@ -212,7 +213,8 @@ fn table(
     if rows == [Row::Minimal] {
         return Ok(None);
     }
-    version(Command::new("python3").arg("--version")).context("all rows except minimal need python3")?;
+    version(Command::new("python3").arg("--version"))
+        .context("cannot run python3, which every benchmark except --rows minimal needs")?;
     let mut script = Command::new("python3");
     script.arg("-B").arg(workspace::root().join("xtask/clients/side_by_side.py"));
     let values = rows.iter().filter(|&&row| row != Row::Minimal).filter_map(Row::to_possible_value);

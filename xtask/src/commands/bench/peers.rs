@@ -22,7 +22,8 @@ pub(super) fn run(seconds: Option<u32>) -> Result<ExitCode> {
     let system = rustix::fs::statfs(&target).with_context(|| format!("cannot examine {shown}"))?;
     ensure!(
         system.f_type != TMPFS,
-        "{shown} is in memory, where an fsync costs nothing: set CARGO_TARGET_DIR to a directory on a disk"
+        "cannot benchmark in {shown}: it is on tmpfs, where an fsync costs nothing. Set CARGO_TARGET_DIR to a \
+         directory on a disk"
     );
 
     let mut build = workspace::cargo(["build", "--release", "--manifest-path", "xtask/peers/Cargo.toml"]);

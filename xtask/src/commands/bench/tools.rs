@@ -33,7 +33,7 @@ impl Tools {
 
     pub(super) fn api_server(&self) -> Result<PathBuf> {
         self.install(&["bench", "kubernetes"])?;
-        let advice = "the API server needs micromamba: install it, or use --rows without kubernetes";
+        let advice = "installing kube-apiserver needs micromamba: install micromamba, or use --rows without kubernetes";
         self.installed("kubernetes", advice).map(|directory| directory.join("bin/kube-apiserver"))
     }
 

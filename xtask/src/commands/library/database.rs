@@ -33,7 +33,8 @@ const MISTAKES: [(&str, &[(&str, &str)]); 5] = [
 
 pub(super) fn run() -> Result<()> {
     let root = workspace::root();
-    let guide = fs::read_to_string(root.join("docs/library-database.md")).context("cannot read the guide")?;
+    let guide = fs::read_to_string(root.join("docs/library-database.md"))
+        .context("cannot read docs/library-database.md")?;
     let block = |label: &str| blocks(&guide, label).concat();
     let dependencies = block("toml Cargo.toml").replace("REPOSITORY", &format!("file://{}", root.display()));
     let service = Crate::new("notes", &dependencies)?;
@@ -57,14 +58,20 @@ pub(super) fn run() -> Result<()> {
     fs::copy(root.join("xtask/library/sqlite_bench.rs"), service.dir.join("src/main.rs"))?;
     command::run(&mut service.cargo(["run", "--release"]))?;
     let glue = block("rust src/notes.rs").lines().filter(|line| !line.is_empty()).count();
-    println!("database: {glue} lines of glue; the conformance check detected {} seeded bugs", MISTAKES.len());
+    println!(
+        "database: {glue} lines of glue code; the conformance check detected {} seeded bugs",
+        MISTAKES.len()
+    );
     Ok(())
 }
 
 fn replace(service: &Crate, file: &str, old: &str, new: &str) -> Result<()> {
     let path = service.dir.join("src").join(file);
     let source = fs::read_to_string(&path)?;
-    ensure!(source.matches(old).count() == 1, "the guide's {file} must contain `{old}` once");
+    ensure!(
+        source.matches(old).count() == 1,
+        "{file} in docs/library-database.md must contain `{old}` exactly once"
+    );
     Ok(fs::write(path, source.replace(old, new))?)
 }
 
@@ -77,7 +84,10 @@ fn build(service: &Crate, name: &str) -> Result<PathBuf> {
 
 fn check_conformance(service: &Crate) -> Result<()> {
     let passed = command::output(&mut service.cargo(["test"]))?;
-    ensure!(passed.contains("1 passed"), "the guide has no conformance test: {passed}");
+    ensure!(
+        passed.contains("1 passed"),
+        "expected one passing conformance test in docs/library-database.md, but cargo test printed: {passed}"
+    );
     let path = service.dir.join("src/notes.rs");
     let correct = fs::read(&path)?;
     for (rule, replacements) in MISTAKES {
@@ -86,7 +96,7 @@ fn check_conformance(service: &Crate) -> Result<()> {
         let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         ensure!(
             output.contains(&format!("value: {rule}: ")),
-            "the conformance check did not report {rule}: {output}"
+            "the conformance check did not detect the seeded violation of {rule}: {output}"
         );
         fs::write(&path, &correct)?;
     }

@@ -57,10 +57,11 @@ pub(super) fn run(dir: &Path, first: &Path, second: &Path) -> Result<()> {
     let peak = cluster.peak_memory;
     ensure!(
         peak <= MAX_MEMORY_BYTES,
-        "a replica used {peak} bytes of memory (expected at most {MAX_MEMORY_BYTES})"
+        "a replica used {peak} bytes of memory, but the limit is {MAX_MEMORY_BYTES} bytes"
     );
     println!(
-        "database: {} acknowledged commands applied once each; {} MB of rows, at most {} MB of memory",
+        "database: {} acknowledged commands were each applied exactly once; with {} MB of rows, peak memory use \
+         was {} MB",
         cluster.acknowledged.len(),
         ROWS * ROW_BYTES / 1_000_000,
         peak / 1_000_000
@@ -208,7 +209,10 @@ impl Cluster<'_> {
                 ensure!(applied.insert(number.parse::<u64>()?), "command {number} was applied twice");
             }
             let wrong = &(&applied - &self.uncertain) ^ &self.acknowledged;
-            ensure!(wrong.is_empty(), "these commands were lost, or were never proposed: {wrong:?}");
+            ensure!(
+                wrong.is_empty(),
+                "these commands were either acknowledged but lost, or applied but never proposed: {wrong:?}"
+            );
             let size = format!("Ok(Ok(\"{}\"))", self.rows * ROW_BYTES);
             replica.expect("select ifnull(sum(length(text)), 0) from notes where name like 'row%'", &size)?;
         }

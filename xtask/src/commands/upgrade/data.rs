@@ -90,7 +90,7 @@ pub(super) fn of_all_nodes(bin_dir: &Path, addresses: &[String]) -> Result<Pairs
         ensure!(export(address)? == first, "{address} and {} have different keys", addresses[0]);
     }
     let pairs = first.lines().map(|line| serde_json::from_str(line).map(|Pair { key, value }| (key, value)));
-    pairs.collect::<Result<_, _>>().context("output of kvctl export")
+    pairs.collect::<Result<_, _>>().context("cannot parse the output of kvctl export")
 }
 
 fn answers(kvctl: &Kvctl) -> Result<Vec<String>> {

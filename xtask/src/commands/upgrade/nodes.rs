@@ -124,7 +124,7 @@ impl Nodes {
         let said = io::read_to_string(kvd.0.stderr.take().context("kvd's stderr is not piped")?)?;
         ensure!(
             !status.success() && said.contains(reason),
-            "the old kvd did not fail as expected ({status}): {said}"
+            "expected the old kvd to refuse the data directory, but got a different result ({status}): {said}"
         );
         command::run(Command::new("diff").arg("-r").args([&node.data_dir, &copy]))?;
         Ok(std::fs::remove_dir_all(copy)?)

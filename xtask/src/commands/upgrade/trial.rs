@@ -32,7 +32,8 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
     let has_guard = nodes.data_dir(0).join(guard).is_file();
     ensure!(
         has_guard == (flags == Flags::Etcd),
-        "the guard file that keeps etcd out of the data directory must exist with kvd etcd but not with kvd run"
+        "`kvd etcd` must create the guard file that keeps etcd out of the data directory, and `kvd run` must not \
+         create it"
     );
     add_users(&nodes, new)?;
     data.refresh(&nodes.kvctl(old))?;
@@ -48,10 +49,10 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
     let shows_trial = status.contains("kvctl upgrade finish");
     ensure!(
         shows_trial == raises_version,
-        "kvctl status misreports the trial upgrade at version {held}:\n{status}"
+        "kvctl status misreports whether a trial upgrade is in progress at cluster version {held}:\n{status}"
     );
 
-    replace_nodes(&mut nodes, &writers, released).context("rollback to the release")?;
+    replace_nodes(&mut nodes, &writers, released).context("cannot roll back to the old release")?;
     check_cluster(&nodes, programs, &data, &writers.stop()?).context("after the rollback")?;
 
     let writers = Writers::start("again", programs, &nodes.addresses());
@@ -66,7 +67,7 @@ pub(super) fn test(dir: &Path, release: Release, programs: Programs<'_>, flags: 
         nodes.expect_refusal(0, released, "has version")?;
     } else {
         nodes.start(released)?;
-        check_cluster(&nodes, programs, &data, &written).context("rollback after the trial")?;
+        check_cluster(&nodes, programs, &data, &written).context("rollback after `kvctl upgrade finish`")?;
     }
     drop(nodes);
 
@@ -90,7 +91,12 @@ pub(super) fn test_new_directories(
         nodes.stop(0)?;
         let member = nodes.data_dir(0).join("member");
         if program.is_on_trial {
-            ensure!(member.is_file(), "{} is not a file, so etcd would start there", member.display());
+            ensure!(
+                member.is_file(),
+                "the guard file {} is missing or is not a regular file, so nothing stops etcd from starting in \
+                 this data directory",
+                member.display()
+            );
             nodes.start(Program::plain(old))?;
         } else {
             ensure!(member.join("wal").is_dir(), "{} has no wal directory", member.display());
@@ -102,7 +108,7 @@ pub(super) fn test_new_directories(
             }
         }
         let value = nodes.kvctl(old).run(&["get", "key"])?;
-        ensure!(value.trim() == "kept", "the key has the value {value:?}");
+        ensure!(value.trim() == "kept", "the test key has the value {value:?}, expected \"kept\"");
     }
     Ok(())
 }
@@ -127,7 +133,10 @@ fn take_snapshots(nodes: &Nodes, new: &Path) -> Result<()> {
     data::fill(&nodes.kvctl(new), "on-trial")?;
     until("each node has taken a snapshot", || {
         let oldest = statuses(nodes, new)?.iter().map(|node| node.snapshot_index).min().flatten();
-        ensure!(oldest > before, "a snapshot ends at {oldest:?}, expected an entry after {before:?}");
+        ensure!(
+            oldest > before,
+            "a node's latest snapshot is at log index {oldest:?}, but should be past index {before:?}"
+        );
         Ok(())
     })
 }

@@ -161,7 +161,7 @@ async fn existing_roles(client: &Client, global: &Global, written: Vec<String>) 
         let problem = Problem::Refused(Refusal::Access(AccessError::RoleUnknown));
         let refused = NodeError { address: global.endpoints.join(","), problem };
         return Err(Error::NotApplied(Cause::Refused(Box::new(refused))))
-            .with_context(|| format!("the user was not added: --role {missing}"));
+            .with_context(|| format!("cannot add the user with --role {missing}"));
     }
     Ok(roles)
 }

@@ -77,7 +77,8 @@ pub(crate) fn cert(command: CertCommand) -> Result<()> {
     for path in files(&dir, &name) {
         ensure!(
             !path.exists(),
-            "{} already exists. To renew a certificate, first move its two files to another directory",
+            "{} already exists. To renew a certificate, first move the old certificate and key to another \
+             directory",
             path.display()
         );
     }

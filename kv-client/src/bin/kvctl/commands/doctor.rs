@@ -49,8 +49,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// conditional delete that runs only if this key does not exist.
 const PROBE: &str = "kvctl doctor";
 
-const TWO_CLUSTERS: &str = "Clients of these nodes see different data. If the addresses are right, stop the nodes of the \
-    wrong cluster, and add them to the other one with empty data directories.";
+const TWO_CLUSTERS: &str = "Clients of these nodes see different data. Check that the addresses are correct. If they are, stop the \
+     nodes that are in the wrong cluster, then add them to the intended cluster with empty data directories.";
 
 #[derive(Debug, Args)]
 pub(crate) struct DoctorArgs {
@@ -141,7 +141,8 @@ async fn passwords(global: &Global, endpoint: Option<String>) -> Option<Finding>
     Some(Finding {
         node: None,
         problem: format!("the passwords of these users would not work in etcd: {}", users.join(", ")),
-        remedy: "Reset them with kvctl user passwd, using at most 72 bytes. etcd checks only bcrypt hashes."
+        remedy: "etcd accepts only bcrypt hashes, which limit a password to 72 bytes. Set new passwords within that \
+             limit with kvctl user passwd."
             .to_owned(),
     })
 }
@@ -155,7 +156,7 @@ fn reported_problems(asked: &[StatusResult]) -> Vec<Finding> {
             continue;
         };
         for problem in &node.problems {
-            let remedy = format!("The steps are in {}", printable(&problem.runbook));
+            let remedy = format!("Follow the runbook at {}", printable(&problem.runbook));
             findings.push(Finding::new(Some(&status.name), problem.to_string(), &remedy));
         }
     }
@@ -239,11 +240,13 @@ fn stalled(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Opti
     (is_known && before.match_index == Some(has) && has < commit_index.min(leader.before.log.commit_index + 1)).then(|| Finding {
         node: Some(member.name.clone()),
         problem: format!(
-            "is not making progress: it is stuck at entry {has}, while the leader {} has committed entry {commit_index}",
+            "is not making progress: it is stuck at log index {has}, while the leader {} has committed up to \
+             index {commit_index}",
             leader.after.name
         ),
-        remedy: "Check that the node is running, that its disk works, and that it and the leader can reach each \
-         other's peer addresses, even with large packets (MTU). If the node is receiving a large snapshot, wait.".to_owned(),
+        remedy: "Check that the node is running and that its disk works. Check that the node and the leader can \
+             reach each other's peer addresses, even with large packets (MTU). If the node is receiving a large \
+             snapshot, wait.".to_owned(),
     })
 }
 
@@ -310,7 +313,8 @@ fn node_findings(node: &Measured) -> Vec<Finding> {
         problem,
         "Delete keys, add disk space or memory, or start all nodes with a larger --quota.",
     );
-    let problem = format!("the store uses {} of {} MB", store.quota_used >> 20, store.quota >> 20);
+    let problem =
+        format!("the store uses {} MB of its {} MB quota", store.quota_used >> 20, store.quota >> 20);
     find(
         store.quota > 0 && store.quota_used > store.quota / 10 * 8,
         problem,
@@ -372,8 +376,7 @@ fn different(nodes: &[Measured], value: impl Fn(&NodeStatus) -> Option<String>) 
 /// because that delays responses even on a fast network.
 fn connection(leader: &Measured, member: &MemberStatus, nodes: &[Measured]) -> Option<Finding> {
     if member.lost_acknowledged {
-        let problem =
-            "the node is missing acknowledged entries: its disk lost data, or its directory is an old copy";
+        let problem = "the node is missing acknowledged entries: its disk lost data, or its data directory is an old copy";
         let remedy = "The leader will resend the entries. Check the disk, and replace it if this recurs.";
         return Some(Finding::new(Some(&member.name), problem.to_owned(), remedy));
     }

@@ -140,8 +140,9 @@ pub(crate) async fn import(client: &Client, global: &Global, args: ImportArgs) -
     println!("{summary}");
     if matches!(input, Input::Lines(Pairs { is_all_base64: true, .. })) && import.imported > 0 {
         eprintln!(
-            "hint: all keys and values look like base64, and were stored without decoding. For the output of etcdctl get -w \
-             json, use --format etcdctl; in JSON lines, use key_b64 and value_b64"
+            "hint: all keys and values look like base64, but were stored without decoding. To import the output \
+             of etcdctl get -w json, use --format etcdctl. To import base64 from JSON lines, use the fields \
+             key_b64 and value_b64"
         );
     }
     Ok(())
@@ -315,14 +316,20 @@ fn explain(line: &[u8], error: jsonl::LineError) -> anyhow::Error {
         Err(encoding) => encoding.into(),
         Ok(text) if text.starts_with('[') => {
             anyhow!(
-                "not a pair: the input is a JSON array (expected one pair per line): convert it with jq -c '.[]'"
+                "expected one key-value pair per line, but the input is a JSON array: convert it with jq -c \
+                 '.[]'"
             )
         }
         Ok(text) if text.starts_with(r#"{"header":"#) => {
-            anyhow!("not a pair: this is the output of etcdctl: add --format etcdctl")
+            anyhow!(
+                "expected one key-value pair per line, but the input is etcdctl output: add --format etcdctl"
+            )
         }
         Ok("{") => {
-            anyhow!("not a pair: the object spans several lines: convert the input with jq -c .")
+            anyhow!(
+                "expected one key-value pair per line, but the object spans several lines: convert the input \
+                 with jq -c ."
+            )
         }
         Ok(_) => error.into(),
     }

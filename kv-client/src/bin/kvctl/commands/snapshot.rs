@@ -65,7 +65,10 @@ async fn save(mut response: Download<'_>, path: &Path) -> Result<()> {
         bar.set_position(saved);
     }
     bar.finish_and_clear();
-    ensure!(saved == total, "received {saved} bytes (expected {total}): the connection ended too early");
+    ensure!(
+        saved == total,
+        "the snapshot is incomplete: the connection closed after {saved} of {total} bytes"
+    );
     file.finish()?;
     eprintln!("saved {:.1} MB in {:.2} s", total as f64 / 1e6, started.elapsed().as_secs_f64());
     Ok(())

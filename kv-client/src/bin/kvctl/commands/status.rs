@@ -62,7 +62,8 @@ pub(crate) async fn status(client: &Client, global: &Global) -> Result<u8> {
     }
     if !mismatches.is_empty() {
         eprintln!(
-            "hint: export the data of each node with --consistency serializable, and compare it before you trust a node"
+            "hint: before you trust any node, export each node's data with --consistency serializable and \
+             compare the exports"
         );
         return Ok(Kind::Damaged.into());
     }

@@ -93,7 +93,7 @@ pub(crate) async fn txn(client: &Client, global: &Global, args: TxnArgs) -> Resu
 /// Reads standard input to its end. On a terminal, the third empty line also ends the input.
 async fn read_input(global: &Global) -> Result<String> {
     if global.shell.is_some() {
-        let usage = "the shell reads its commands from standard input: give the transaction with --if, --then or --else";
+        let usage = "cannot read a transaction from standard input inside the kvctl shell: use --if, --then or --else";
         return Err(Usage(usage).into());
     }
     let is_terminal = io::stdin().is_terminal();

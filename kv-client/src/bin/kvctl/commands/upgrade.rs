@@ -65,8 +65,9 @@ impl Trial {
     fn describe(&self, finish: &str) -> String {
         let Self { cluster_version, newest_version, held_by } = self;
         format!(
-            "The upgrade is on trial: --{SETTING} on {} holds cluster version {cluster_version}, so each node can \
-             return to the old kvd. To end the trial and get version {newest_version}, run {finish}",
+            "The upgrade is not final yet: --{SETTING} on {} keeps the cluster at version {cluster_version}, so \
+             each node can still roll back to the old kvd. To finalize the upgrade and move to cluster version \
+             {newest_version}, run {finish}",
             held_by.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
         )
     }
@@ -96,9 +97,9 @@ pub(crate) fn notice<'a>(
         return None;
     }
     Some(format!(
-        "The upgrade becomes final once the new kvd runs on {}, and the old kvd then refuses to start. To be able to \
-         roll back, first restart each upgraded node with KV_UPGRADE_TRIAL=true, and set that variable on the other \
-         nodes too.",
+        "The upgrade becomes final once the new kvd runs on {}. After that, the old kvd refuses to start. To be \
+         able to roll back, first restart each upgraded node with KV_UPGRADE_TRIAL=true, and set that variable on \
+         the other nodes too.",
         old.join(", ")
     ))
 }
@@ -131,7 +132,8 @@ pub(crate) async fn upgrade(client: &Client, global: &Global, command: UpgradeCo
         )?,
         _ if version > before => println!("the upgrade is final: the cluster version is {version}"),
         _ => println!(
-            "no upgrade is on trial: the cluster version is {version}, the newest that its members support"
+            "there is no upgrade to finish: the cluster version is {version}, the newest that all members \
+             support"
         ),
     }
     Ok(())
@@ -161,7 +163,8 @@ fn common_version(leader: &NodeStatus, nodes: &[NodeStatus]) -> Result<u32, Tria
     let older: Vec<_> = older.map(|(version, name)| format!("{version} on {name}")).collect();
     if !older.is_empty() {
         return Err(TrialContinues(format!(
-            "kvd supports only cluster version {} (expected {newest}): upgrade all members first",
+            "not all members support cluster version {newest} (the newest supported version is {}): upgrade all \
+             members first",
             older.join(", ")
         )));
     }
@@ -203,19 +206,19 @@ mod tests {
     #[test]
     fn an_upgrade_without_a_trial_names_the_nodes_that_make_it_final() {
         let told = |nodes: [_; 2]| notice(cluster(nodes).iter(), "finish");
-        assert!(told([(4, false), (3, false)]).unwrap().contains("final once the new kvd runs on n2,"));
-        assert!(told([(4, true), (3, false)]).unwrap().contains("on trial"));
+        assert!(told([(4, false), (3, false)]).unwrap().contains("final once the new kvd runs on n2."));
+        assert!(told([(4, true), (3, false)]).unwrap().contains("not final yet"));
         assert_eq!(told([(4, false), (3, true)]), None, "n2 starts a trial with its new program");
         assert_eq!(told([(3, false), (3, false)]), None);
         let [upgraded, _stopped] = cluster([(4, false), (3, false)]);
-        assert!(notice([&upgraded].into_iter(), "finish").unwrap().contains("on n2,"));
+        assert!(notice([&upgraded].into_iter(), "finish").unwrap().contains("on n2."));
     }
 
     #[test]
     fn a_trial_ends_only_if_all_members_run_the_new_program() {
         let nodes = cluster([(4, true), (4, false), (3, false)]);
         let error = |running| common_version(&nodes[0], running).unwrap_err().to_string();
-        assert!(error(&nodes[..]).contains("version 3 on n3 (expected 4)"));
+        assert!(error(&nodes[..]).contains("version 4 (the newest supported version is 3 on n3)"));
         assert!(error(&nodes[..2]).contains("n3 has not started"));
         let nodes = cluster([(3, true), (3, true)]);
         assert_eq!(common_version(&nodes[0], &nodes[..1]).unwrap(), 3, "there is no trial to end");

@@ -145,21 +145,19 @@ pub(crate) async fn incr(client: &Client, output: Option<Format>, args: IncrArgs
 }
 
 pub(crate) async fn cas(client: &Client, global: &Global, args: CasArgs) -> Result<()> {
-    let (old, new) =
-        match <[_; 2]>::try_from(args.values) {
-            Ok(_) if args.absent => {
-                return Err(Usage("cas --absent takes only the key and the new value").into());
-            }
-            Ok([old, new]) if value::is_stdin(&old) && value::is_stdin(&new) => {
-                return Err(Usage("cas: only one of the two values can be on standard input").into());
-            }
-            Ok([old, new]) => (Some(value::value(global, old).await?), new),
-            Err(mut new) if args.absent => (None, new.remove(0)),
-            Err(_new) => return Err(Usage(
-                "cas takes the key, the old value and the new value; or --absent instead of the old value",
-            )
-            .into()),
-        };
+    let (old, new) = match <[_; 2]>::try_from(args.values) {
+        Ok(_) if args.absent => {
+            return Err(Usage("cas --absent takes only the key and the new value").into());
+        }
+        Ok([old, new]) if value::is_stdin(&old) && value::is_stdin(&new) => {
+            return Err(Usage("cas: only one of the two values can be on standard input").into());
+        }
+        Ok([old, new]) => (Some(value::value(global, old).await?), new),
+        Err(mut new) if args.absent => (None, new.remove(0)),
+        Err(_new) => {
+            return Err(Usage("cas takes the key, the old value (or --absent) and the new value").into());
+        }
+    };
     let (Key(key), new) = (args.key, value::value(global, new).await?);
     let response = client.compare_and_swap(&key, old.as_deref(), &new).await?;
     print(global.output, &response, None)

@@ -65,7 +65,10 @@ fn unless_failed(path: PathBuf, done: rustyline::Result<()>) -> Option<PathBuf> 
     match done {
         Ok(()) => Some(path),
         Err(error) => {
-            eprintln!("warning: the history is not saved: {}: {error}", printable(&path.to_string_lossy()));
+            eprintln!(
+                "warning: cannot save the command history to {}: {error}",
+                printable(&path.to_string_lossy())
+            );
             None
         }
     }

@@ -110,7 +110,8 @@ impl Directory {
         if free < reserve + bytes {
             let (free, reserve) = (free >> 20, reserve >> 20);
             let text = format!(
-                "the target's disk has {free} MiB free, and the data directory on that disk needs {reserve} MiB"
+                "not enough space for the backup: the target's disk has {free} MiB free, and {reserve} MiB is \
+                 reserved for the data directory on the same disk"
             );
             return Err(io::Error::new(ErrorKind::StorageFull, text));
         }

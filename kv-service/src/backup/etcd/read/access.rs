@@ -35,7 +35,8 @@ pub(super) fn read(database: &Database<'_>, warnings: &mut Vec<String>) -> Resul
         let password = decode_password(&hash).filter(|_| has_password);
         if has_password && password.is_none() {
             warnings.push(format!(
-                "the user {name} loses its password (expected a bcrypt hash with a cost up to {}): set a new one",
+                "the user {name} loses its password because kvd can import only bcrypt hashes with a cost up to \
+                 {}: set a new password",
                 bcrypt::MAX_COST
             ));
         }

@@ -128,7 +128,7 @@ impl<'a> Database<'a> {
         let found = self.find(bucket)?;
         let Some((head, inline)) = found.split_at_checked(BUCKET_BYTES) else {
             return Err(ReadError::Damaged(format!(
-                "the database has no bucket \"{bucket}\" (expected an etcd 3 snapshot)"
+                "the database has no bucket \"{bucket}\", so it is not a valid etcd 3 snapshot"
             )));
         };
         let place = format!("bucket \"{bucket}\"");
@@ -163,15 +163,16 @@ impl Walk<'_> {
     fn page(&mut self, id: u64, level: usize, buffer: &mut Vec<u8>) -> Result<(), ReadError> {
         let Database { file, meta: Meta { page_bytes, pages, .. } } = *self.database;
         if !(2..pages).contains(&id) {
-            return Err(
-                self.damaged(id, &format!("no such page (expected at least 2, and less than {pages})"))
-            );
+            return Err(self.damaged(
+                id,
+                &format!("the page ID is out of range (must be at least 2 and less than {pages})"),
+            ));
         }
         buffer.resize(page_bytes as usize, 0);
         file.read_exact_at(buffer, id * page_bytes).map_err(ReadError::Io)?;
         let count = 1 + number::<4>(buffer, 12);
         if number::<8>(buffer, 0) != id || count > pages - id {
-            return Err(self.damaged(id, "its header has a wrong id or length"));
+            return Err(self.damaged(id, "the page header has an invalid ID or length"));
         }
         if count > self.pages_left || level > MAX_LEVELS {
             return Err(self.damaged(id, "the tree contains a page more than once"));
@@ -206,7 +207,9 @@ impl Walk<'_> {
         let start = at as u64 + offset;
         let end = start + key_bytes + value_bytes;
         if start < used || end > page.len() as u64 {
-            return Err(self.damaged(id, "an element overlaps another one, or ends after the page"));
+            return Err(
+                self.damaged(id, "an element overlaps the previous data or extends past the end of the page")
+            );
         }
         let (key, value) = page[start as usize..end as usize].split_at(key_bytes as usize);
         if key <= &self.last_key[..] {

@@ -48,7 +48,7 @@ impl Value {
 /// Returns the first document.
 pub(super) fn parse(text: &str) -> Result<Value, String> {
     if text.contains("%TAG") {
-        return Err("the file has a %TAG directive (expected only keys and values): remove it".to_owned());
+        return Err("the YAML %TAG directive is not supported: remove it".to_owned());
     }
     // The parser requires a trailing newline.
     let text = without_odd_tags(text) + "\n";
@@ -132,7 +132,8 @@ impl Builder<'_> {
         self.copied_bytes += bytes;
         if self.copied_bytes > MAX_COPIED_BYTES {
             return Err(format!(
-                "the aliases through line {line} copy {} bytes (expected at most {MAX_COPIED_BYTES}): use fewer aliases",
+                "the YAML aliases up to line {line} expand to {} bytes, but the limit is {MAX_COPIED_BYTES}: use \
+                 fewer aliases",
                 self.copied_bytes
             ));
         }
@@ -143,7 +144,7 @@ impl Builder<'_> {
         if levels > MAX_LEVELS {
             let line = self.line;
             return Err(format!(
-                "line {line} has {levels} levels (expected at most {MAX_LEVELS}): nest fewer values"
+                "line {line} is nested {levels} levels deep, but the limit is {MAX_LEVELS}: reduce the nesting"
             ));
         }
         Ok(())

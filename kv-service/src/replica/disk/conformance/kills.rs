@@ -111,7 +111,7 @@ fn spawn(work: &Work, dir: &Path) -> Result<(), ApplyError> {
     };
     let output = child.env(JOB_VARIABLE, &job_file).output()?;
     if output.status.success() {
-        return Err(format!("the child did not reach the check: {OWN_THREAD}").into());
+        return Err(format!("the child process did not reach the call to `check`: {OWN_THREAD}").into());
     }
     if output.status.signal() != Some(Signal::KILL.as_raw()) {
         return Err(format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr)).into());

@@ -86,7 +86,7 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
             for through in (size..=ENTRIES).step_by(size) {
                 self.advance(
                     Rule::Determinism,
-                    &format!("with batches of {size}"),
+                    &format!("with batches of {size} entries"),
                     &mut application,
                     through,
                 )?;
@@ -192,9 +192,10 @@ impl<A: DiskApplication<Reply: Debug + PartialEq>, S: Debug + PartialEq> Suite<'
             self.advance(Rule::SnapshotIsolation, "with a canonical view open", &mut restored, ENTRIES)
         })?;
         if digest::<A>(view, LATE)? != expected {
-            return Err(
-                rule.broken("the bytes differ for a database that was restored earlier and written to later")
-            );
+            return Err(rule.broken(
+                "the bytes differ for the same state when the database is restored before the view is frozen \
+                     and written to while the view is open",
+            ));
         }
         Ok(())
     }

@@ -57,7 +57,7 @@ impl Log {
         let last = entry_id(through);
         let replies = application.apply(Batch { previous: entry_id(after), last, commands })?;
         if replies.len() != count {
-            return Err(format!("it returns {} replies for {count} commands", replies.len()).into());
+            return Err(format!("`apply` returns {} replies for {count} commands", replies.len()).into());
         }
         expect_entry(application, last)?;
         Ok(replies)

@@ -415,7 +415,7 @@ fn a_change_that_keeps_the_bytes_is_named() {
         Guest,
     }
     let signed = || retyped(|number| number, u64::cast_signed);
-    fails(signed, Cause::ChangedCommand, &["`command` was u64, and is i64", RAISE]);
+    fails(signed, Cause::ChangedCommand, &["`command` was u64, but is now i64", RAISE]);
     let inserted = || retyped(|_| Role::Guest, |_| Inserted::Admin);
     fails(inserted, Cause::ChangedCommand, &["the variant `Guest` of `command` has changed position"]);
     assert_eq!(retyped(|number| number as u32, |number| number).seeds(0..1).run().map(drop), Ok(()));

@@ -48,7 +48,7 @@ impl Received {
                 .ok_or_else(too_many_requests)?,
         };
         decode(self.encoded, &mut self.decoded)
-            .map_err(|error| invalid(format!("the request is not valid: {error}")))?;
+            .map_err(|error| invalid(format!("invalid request: {error}")))?;
         Ok((self.decoded, memory))
     }
 }

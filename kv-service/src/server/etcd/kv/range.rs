@@ -227,7 +227,8 @@ impl Paged {
         let length = head.encoded_len() + length;
         if length > MAX_GRPC_MESSAGE_BYTES {
             let text = format!(
-                "the range has {length} bytes (expected at most {MAX_GRPC_MESSAGE_BYTES}): set a limit to read it in pages"
+                "the range response is too large ({length} bytes, maximum {MAX_GRPC_MESSAGE_BYTES}): set a limit \
+                 to read the range in pages"
             );
             return Err(Status::new(Code::ResourceExhausted, text));
         }

@@ -72,7 +72,7 @@ pub(super) enum Code {
 
 /// A protocol violation by the client, which closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the client violates HTTP/2: {1}")]
+#[error("HTTP/2 protocol violation by the client: {1}")]
 pub(super) struct Violation(pub(super) Code, pub(super) &'static str);
 
 #[derive(Clone, Copy, Debug)]

@@ -407,5 +407,5 @@ impl<A: Fn(Request<Incoming>) -> F, F: Future<Output = Response<Outgoing>>> Sess
 fn check_window(bytes: i64) -> Result<(), Violation> {
     (bytes <= MAX_31.into())
         .then_some(())
-        .ok_or(Violation(Code::FlowControl, "a window is larger than 2 GiB"))
+        .ok_or(Violation(Code::FlowControl, "a flow-control window is larger than 2 GiB"))
 }

@@ -135,7 +135,7 @@ impl Restores {
                 );
                 if error.contains("no reliable timestamps") {
                     ledger.count("refused times of wrong clocks");
-                } else if error.contains("name one of") {
+                } else if error.contains("specify one of") {
                     ledger.count("refused choices");
                 }
             }

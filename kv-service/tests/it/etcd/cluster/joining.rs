@@ -191,7 +191,7 @@ async fn only_nodes_with_the_same_token_create_a_cluster() {
     cluster.nodes[0].start_with(&["--cluster-token", "blue"]);
     cluster.nodes[1].start();
     for node in &cluster.nodes {
-        node.says("use the same cluster token").await;
+        node.says("Use the same cluster token").await;
         assert_eq!(node.serves().await.cluster_id, None);
     }
     cluster.nodes[1].restart_with(&["--cluster-token", "blue"]);

@@ -25,7 +25,7 @@ impl Checker {
         };
         let Ok(index) = result else { return Ok(()) };
         if index > applied {
-            let truth = format!("the node has applied only {applied}");
+            let truth = format!("the node has applied entries only up to index {applied}");
             return Err(wrong_answer(node, ticket, &format!("the state at entry {index}"), &truth));
         }
         check_read(node, index, floor)
@@ -48,7 +48,7 @@ impl Checker {
             (Err(ProposeError::Unknown), _) => {}
             (Err(_), None) => proposal.is_refused = true,
             (_, applied) => {
-                let truth = format!("its applied entry and its reply are {applied:?}");
+                let truth = format!("the proposal's actual entry and reply are {applied:?}");
                 return Err(wrong_answer(node, ticket, &format!("{result:?}"), &truth));
             }
         }

@@ -46,7 +46,7 @@ impl Checker {
         let Some(((earlier, before), committed)) = before.zip(committed) else { return Ok(()) };
         observe::members_change(node, &before, &next);
         let reason = if earlier > committed {
-            format!("the configuration at {earlier} is not committed")
+            format!("the previous configuration at index {earlier} is not committed")
         } else if !overlap(before.quorum(), next.quorum()) {
             format!("a quorum of {:?} does not overlap a quorum of {:?}", before.quorum(), next.quorum())
         } else if let Some((rival, members)) = self.rival(place, committed, &next) {

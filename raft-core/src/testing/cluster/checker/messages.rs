@@ -63,7 +63,11 @@ pub(super) fn check_match_indexes(leader: &Raft, nodes: &[SimNode]) -> Result<()
         let is_in_term = peer.disk_hard_state().current_term == leader.hard_state().current_term;
         let what = || {
             let disk = peer.describe_disk();
-            format!("{} counts on entry {entry} at {}, whose disk holds {disk}", name(leader.id()), name(id))
+            format!(
+                "{} counts entry {entry} as replicated to {}, whose disk holds {disk}",
+                name(leader.id()),
+                name(id)
+            )
         };
         Rule::MatchIndex.require(!is_in_term || peer.counts_for(entry), what)?;
     }

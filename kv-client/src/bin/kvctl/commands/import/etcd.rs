@@ -123,8 +123,8 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
     let is_empty = first.is_none_or(|page| page.records.is_empty());
     ensure!(
         is_empty,
-        "the cluster already contains keys: add --keep-revisions if it was restored from an etcd snapshot, or \
-         delete them first, with {} \"\"",
+        "cannot import: the cluster already contains keys. If it was restored from an etcd snapshot, add \
+         --keep-revisions. Otherwise, delete the keys first with {} \"\"",
         global.subcommand("del --prefix")
     );
     if args.from_user.is_some() && !client.access().await?.enabled {
@@ -141,7 +141,8 @@ async fn start<'a>(client: &'a Client, global: &Global, args: EtcdArgs) -> Resul
     };
     let revision = mirror.copy().await?;
     eprintln!(
-        "copied {} keys of revision {revision}; following the changes\nStop the etcd clients, then press Ctrl-C",
+        "copied {} keys at revision {revision}; now copying new changes\nStop the etcd clients, then press \
+         Ctrl-C",
         mirror.keys
     );
     Ok((mirror, revision))
@@ -161,8 +162,8 @@ async fn finish(mirror: &mut Mirror<'_>, copied: i64) -> Result<u8> {
     let (keys, newest) = (compared?, mirror.source.revision().await?);
     ensure!(
         newest == copied,
-        "the new cluster has the {keys} keys of revision {copied}, but etcd has reached revision {newest} since then: \
-         either a client is still writing to etcd, or leases have expired. See the missing changes with \
+        "the import copied {keys} keys as of revision {copied}, but etcd has reached revision {newest} since \
+         then. Either a client is still writing to etcd, or leases have expired. See the missing changes with \
          etcdctl watch --prefix '' --rev {}",
         copied + 1
     );
@@ -242,7 +243,8 @@ impl Mirror<'_> {
     async fn forget_expired(&mut self, id: i64) -> Result<()> {
         ensure!(
             self.source.granted_ttl(id).await?.is_none(),
-            "the import did not renew lease {id} in time, so the new cluster deleted its keys: {START_AGAIN}"
+            "the import did not renew lease {id} in time, so the new cluster deleted the keys attached to that \
+             lease: {START_AGAIN}"
         );
         self.leases.forget(id);
         Ok(())
@@ -343,7 +345,8 @@ async fn compare(source: &mut Source, client: &Client, revision: i64, with_revis
         records.next().is_none() && own.next_page().await?.is_none_or(|page| page.records.is_empty());
     ensure!(
         is_over,
-        "the new cluster has keys that etcd does not have: check whether another client is writing to it"
+        "the new cluster has keys that etcd does not have: check whether another client is writing to the new \
+         cluster"
     );
     Ok(count)
 }

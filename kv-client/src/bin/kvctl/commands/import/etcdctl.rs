@@ -29,7 +29,9 @@ pub(super) fn pairs(input: impl Read + Send + 'static) -> Receiver<Result<Pair>>
         // Empty input is an error, because etcdctl prints nothing only if it fails.
         loop {
             if let Err(error) = json.deserialize_map(Response(&sender)) {
-                _ = sender.blocking_send(Err(anyhow!("not the output of etcdctl get -w json: {error}")));
+                _ = sender.blocking_send(Err(anyhow!(
+                    "cannot parse the input as the output of etcdctl get -w json: {error}"
+                )));
                 break;
             }
             if json.end().is_ok() {
@@ -146,8 +148,8 @@ impl<'de> Visitor<'de> for KeyValues<'_> {
         }
         if !undecided.is_empty() {
             eprintln!(
-                "warning: no key has a value, as with etcdctl get --keys-only, so new keys get an empty value and \
-                 existing keys are unchanged"
+                "warning: no key has a value, so the input may be from etcdctl get --keys-only. New keys get an \
+                 empty value, and existing keys are unchanged"
             );
         }
         undecided.into_iter().try_for_each(|key| send(key, None))

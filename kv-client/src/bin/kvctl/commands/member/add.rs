@@ -76,16 +76,21 @@ pub(crate) enum AddError {
          options"
     )]
     Other { client: String, what: &'static str, found: String, expected: String },
-    #[error("the node at {client} belongs to cluster {found}, not to {expected}: it cannot be added")]
+    #[error(
+        "cannot add the node at {client}: it belongs to cluster {found}, not to this cluster ({expected})"
+    )]
     OtherCluster { client: String, found: String, expected: String },
     #[error("cannot get the ID of the node at {client} ({problem}): start the node, or add --id")]
     Silent { client: String, problem: Problem },
     #[error(
-        "node {id} is not responding at {client} ({problem}), and an unreachable voter can cost the cluster its quorum: \
-         leave out --voter to promote the node once it catches up, or use --force to add it anyway"
+        "node {id} is not responding at {client} ({problem}). Adding an unreachable voter can cost the cluster \
+         its quorum. Omit --voter to have the node promoted once it catches up, or use --force to add it anyway"
     )]
     Unconfirmed { client: String, id: String, problem: Problem },
-    #[error("{name} is the name of member {id}: if that member has lost its data directory, run {replace}")]
+    #[error(
+        "the name {name} is already used by member {id}. If that member has lost its data directory, run \
+         {replace}"
+    )]
     NameTaken { name: String, id: String, replace: String },
 }
 
@@ -185,7 +190,7 @@ async fn replace_member(
             let is_there = |member: &&MemberStatus| args.client.as_ref() == Some(&member.client_address);
             let newcomer = newcomer.filter(is_there).ok_or(unknown)?;
             eprintln!(
-                "note: {} is not a member, but {} is: nothing to change",
+                "note: {} is not a member, and its replacement {} has already been added: nothing to change",
                 printable(&args.old),
                 printable(&newcomer.name)
             );
@@ -205,7 +210,8 @@ async fn replace_member(
     if let Some(newcomer) = roster.with_id(&id) {
         if id == old.node_id || is_leaving(old) {
             eprintln!(
-                "note: the node at {} is member {id}, so its data directory is not lost: nothing to change",
+                "note: the node at {} still identifies as member {id}, so it has not lost its data directory: \
+                 nothing to change",
                 printable(&asked)
             );
             return Ok(Replacement::found(newcomer));

@@ -88,10 +88,14 @@ impl fmt::Display for CatchUpProgress<'_> {
             _ => "learner",
         };
         let (has, last) = (member.match_index.unwrap_or(0), leader.log.last_index);
-        write!(f, "{} is a {role} and has entries through {has} of {last}", member.name)?;
+        write!(f, "{} is a {role} and has replicated up to log index {has} of {last}", member.name)?;
         match member.silent_ms {
-            Some(_) if !member.has_answered => write!(f, "; {} has not heard from it yet", leader.name),
-            Some(silent @ 1000..) => write!(f, "; {} has not heard from it for {silent} ms", leader.name),
+            Some(_) if !member.has_answered => {
+                write!(f, "; the leader {} has not heard from it yet", leader.name)
+            }
+            Some(silent @ 1000..) => {
+                write!(f, "; the leader {} has not heard from it for {silent} ms", leader.name)
+            }
             _ => Ok(()),
         }
     }

@@ -16,7 +16,7 @@ pub(super) fn words(line: &str) -> Result<Vec<Vec<u8>>, String> {
             (word.as_bytes().to_vec(), after)
         };
         if !after.is_empty() && !after.starts_with(is_space) {
-            return Err(format!("{after:?} follows a closing quote without a space"));
+            return Err(format!("missing space between the closing quote and {after:?}"));
         }
         words.push(word);
         rest = after.trim_ascii_start();
@@ -32,7 +32,7 @@ const fn is_space(character: char) -> bool {
 pub(super) fn quoted(text: &str) -> Result<(Vec<u8>, &str), String> {
     let mut characters = text.chars();
     let Some(quote @ ('"' | '\'' | '`')) = characters.next() else {
-        return Err(format!("found {text:?} (expected a quoted string)"));
+        return Err(format!("expected a quoted string, found {text:?}"));
     };
     let mut bytes = Vec::new();
     loop {

@@ -10,8 +10,8 @@ use super::quotes::{quoted, words};
 use crate::commands::lease;
 use crate::exit::InvalidScript;
 
-const COMPARISON: &str = "expected a comparison such as mod(\"key\") = \"0\"; an empty line comes before the \
- operations, even if there is no comparison";
+const COMPARISON: &str = "expected a comparison such as mod(\"key\") = \"0\". Put an empty line before the operations, even if there \
+     are no comparisons";
 
 /// A transaction has three lists: comparisons, success operations and failure operations.
 pub(super) const LISTS: usize = 3;
@@ -69,7 +69,8 @@ impl Script {
             1 => self.then.push(step(line)?),
             2 if self.compare.is_empty() => {
                 return Err(
-                    "a failure operation never runs without a comparison: remove an empty line".into()
+                    "this failure operation can never run, because the transaction has no comparison. To make it \
+                     a success operation, remove an empty line above it".into()
                 );
             }
             2 => self.or_else.push(step(line)?),
@@ -176,7 +177,7 @@ impl Arguments {
             let Some(name) = known.iter().copied().find(|known| *known == name) else {
                 let known = known.join(", ");
                 return Err(format!(
-                    "{name:?} is not an option (expected {known}, or -- before a key or a value)"
+                    "unknown option {name:?} (expected {known}). If it is a key or a value, put -- before it"
                 ));
             };
             let value = match (matches!(name, "--lease" | "--rev"), parts.next()) {
@@ -240,7 +241,8 @@ fn put(arguments: &Arguments) -> Result<Step, String> {
         ([_], true) => None,
         _ => {
             return Err(
-                "put takes a key, and a value or --ignore-value; a value with spaces needs quotes".into()
+                "put takes a key and either a value or --ignore-value (quote a value that contains spaces)"
+                    .into(),
             );
         }
     };
@@ -278,19 +280,19 @@ mod tests {
         for (text, line, problem) in [
             ("", 1, "no transaction"),
             ("\n\n\n", 1, "no transaction"),
-            ("put a b\n", 1, "an empty line comes before"),
+            ("put a b\n", 1, "Put an empty line before"),
             ("# comment\nmod(a) = \"0\"", 2, "a quoted string"),
             ("mod(\"a\") >= \"0\"", 1, "unknown relation"),
             ("mod(\"a\") = \"x\"", 1, "not a number"),
             ("mod(\"a\") = \"0\" or", 1, "after the comparison"),
             ("size(\"a\") = \"0\"", 1, "unknown property"),
-            ("\nput a b c", 2, "needs quotes"),
+            ("\nput a b c", 2, "quote a value"),
             ("\nput a b\nput \"c d", 3, "not closed"),
-            ("\nget a --limit=1", 2, "not an option"),
+            ("\nget a --limit=1", 2, "unknown option"),
             ("\ndel a --prefix=false", 2, "takes no value"),
             ("\ndel a b --prefix", 2, "at most one"),
             ("\ndel --prefix", 2, "key is missing"),
-            ("\n\nput a b", 3, "never runs"),
+            ("\n\nput a b", 3, "can never run"),
             ("mod(\"a\") = \"0\"\n\n\n\nput a b", 5, "ends the transaction"),
         ] {
             let error = Script::parse(text).unwrap_err();

@@ -61,8 +61,9 @@ impl<'a> LaterDeletes<'a> {
             let oldest = compacted_before(&error).ok_or(error)?;
             if !self.has_warned {
                 say!(
-                    "warning: revision {next} is compacted, so later deletes can no longer be detected: a key that \
-                     another client has written and deleted again since then may come back"
+                    "warning: revision {next} is compacted, so later deletes can no longer be detected. If \
+                     another client has written and then deleted a key since that revision, the undo may restore \
+                     that key"
                 );
                 self.has_warned = true;
             }

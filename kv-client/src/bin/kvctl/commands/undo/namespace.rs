@@ -87,8 +87,10 @@ pub(super) async fn undo(undo: &Undo<'_>, namespace: &Namespace) -> Result<()> {
     run.report.summarise();
     advice::name_terminating(&run.objects);
     sleep(CHECK_DELAY).await;
-    let vanished =
-        run.missing(plan.revision).await.context("all objects were written, but cannot be reread")?;
+    let vanished = run
+        .missing(plan.revision)
+        .await
+        .context("all objects were written, but reading them back for verification failed")?;
     if !vanished.is_empty() {
         return Err(advice.vanished(&vanished));
     }

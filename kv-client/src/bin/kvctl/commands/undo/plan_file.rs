@@ -90,8 +90,9 @@ impl PlanWriter {
         self.spool.append(&self.buffer)?;
         let published =
             self.spool.publish().and_then(|(medium, length, path)| PlanFile::read(medium, length, path));
-        published
-            .context("cannot save the plan, so nothing was changed (--plan-dir chooses another directory)")
+        published.context(
+            "cannot save the plan, so nothing was changed (use --plan-dir to choose another directory)",
+        )
     }
 }
 
@@ -144,7 +145,8 @@ impl PlanFile {
             let is_covered = plan.revision == finished.revision && plan.as_of <= finished.as_of;
             if !is_covered && !plan.is_from_backup() {
                 say!(
-                    "note: {file} has an unfinished undo to revision {}; delete it if unwanted",
+                    "note: {file} contains the plan of an unfinished undo to revision {}; delete the file if you \
+                     no longer need it",
                     plan.revision
                 );
             } else if let Some(Err(error)) = file.path.as_ref().map(fs::remove_file) {
@@ -163,7 +165,7 @@ impl PlanFile {
         let mut magic = [0; MAGIC.len()];
         medium.read_at(&mut magic, 0)?;
         if magic != *MAGIC {
-            return Err(io::Error::other("unknown format; use the kvctl that wrote it"));
+            return Err(io::Error::other("unknown file format; use the kvctl release that wrote the file"));
         }
         let progress =
             read_record(&medium, length, PROGRESS_OFFSET).ok().and_then(|bytes| bytes.try_into().ok());
@@ -249,8 +251,12 @@ impl PlanFile {
 
     /// Reads the step at `offset`, and advances the offset. Returns `None` at the end.
     fn read_step(&self, offset: &mut u64) -> Result<Option<Step>> {
-        let context =
-            || format!("cannot read the plan in {self} at byte {offset} (move it away to plan again)");
+        let context = || {
+            format!(
+                "cannot read the plan in {self} at byte {offset} (to create a new plan, move the file \
+                 elsewhere)"
+            )
+        };
         let payload = read_record(&self.medium, self.length, *offset).with_context(context)?;
         if payload.is_empty() {
             return Ok(None);

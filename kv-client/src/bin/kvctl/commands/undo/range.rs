@@ -56,7 +56,8 @@ fn report_no_changes(undo: &Undo<'_>, plan: &Plan) {
         Selection::Key(key) => {
             let selection = Selection::Prefix(key.clone());
             say!(
-                "this single key is the same at revisions {revision} and {as_of}; for all keys that start with it: {}",
+                "this key is the same at revisions {revision} and {as_of}; to include all keys with this prefix: \
+                 {}",
                 undo.command(&Request { selection, applies: false, ..undo.request.clone() })
             );
         }
@@ -157,8 +158,9 @@ impl Run<'_> {
     fn warn_of_kubernetes(&self) {
         if self.has_kubernetes_keys {
             say!(
-                "warning: these are Kubernetes keys. Objects can return as terminating or before their owners, and \
-                 Kubernetes then deletes them again. For a deleted namespace, use undo --namespace NAME instead"
+                "warning: these are Kubernetes keys. If an object is restored in the terminating state, or \
+                 before its owner, Kubernetes deletes it again. For a deleted namespace, use undo --namespace \
+                 NAME instead"
             );
         }
     }
@@ -166,8 +168,8 @@ impl Run<'_> {
     fn advise(&self, plan: &Plan) {
         if self.restored_locks > 0 {
             say!(
-                "warning: {} restored keys belong to locks or elections. Delete any whose lock was already released, or \
-                 they will block other clients until their leases end",
+                "warning: {} restored keys belong to locks or elections. If a lock was already released, delete \
+                 its key. Otherwise, the key will block other clients until its lease ends",
                 self.restored_locks
             );
         }

@@ -47,8 +47,8 @@ impl<'a> Report<'a> {
             say!("the plan is saved in {file}");
         } else if !file.plan().is_from_backup() {
             say!(
-                "warning: no directory can hold the plan, so it is only in memory. Do not interrupt the undo: its \
-                 writes can compact the history that a second run would need"
+                "warning: the plan is only in memory, because no usable directory was found. Do not interrupt \
+                 the undo: its writes can trigger compaction of the history that a second run would need"
             );
         }
         say!("after an interruption, repeat with: {}", self.command);

@@ -149,7 +149,8 @@ impl TryFrom<UndoArgs> for Request {
                 "--as-of is before --rev: use the revision of the last unwanted change, or a later one",
             )),
             (_, Point::History(_), Some(AsOf::Time(_))) => Err(Usage(
-                "--as-of must be a revision here: a time needs the continuous backup (--to-revision)",
+                "--as-of must be a revision when undoing from the history. To give a time, undo from the \
+                 continuous backup with --to-revision",
             )),
             _ => Ok(Self {
                 selection,

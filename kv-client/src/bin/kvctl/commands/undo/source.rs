@@ -40,7 +40,8 @@ impl Source {
                         );
                     }
                     say!(
-                        "warning: the saved plan has only the keys that had changed by revision {}, and a new plan failed: {}",
+                        "warning: using the saved plan, which covers only the keys that had changed by revision \
+                         {}. Cannot create a new plan: {}",
                         file.plan().as_of,
                         printable(&error.to_string())
                     );
@@ -55,8 +56,8 @@ impl Source {
         let plan = &source.plan;
         if plan.checked_through > newest_revision(undo.client, &request.selection.range()).await? {
             return Err(Kind::Other.error(format!(
-                "the plan refers to revision {}, which this cluster has not reached, so the plan was made for a different \
-                 copy of the data; nothing was changed",
+                "cannot use the plan: it refers to revision {}, which this cluster has not reached. The plan was \
+                 made for a different copy of the data, so nothing was changed",
                 plan.checked_through
             )));
         }
@@ -103,11 +104,13 @@ async fn new_plan(undo: &Undo<'_>) -> Result<(Plan, Steps)> {
         (Point::BeforeDeletion, Some(namespace), _) => before_deletion(undo, namespace).await,
         (_, _, Some(target)) => backup::plan(undo, target).await,
         (_, Some(_), None) => bail!(
-            "the cluster has no --backup-to: give the target with --from, or undo from the history: {}",
+            "the cluster has no --backup-to setting. Specify the backup location with --from, or undo from the \
+             history: {}",
             undo.command(&Request { point: Point::BeforeDeletion, applies: false, ..request.clone() })
         ),
         (_, None, None) => bail!(
-            "the cluster has no --backup-to: give the target with --from, or use --rev to undo from the history"
+            "the cluster has no --backup-to setting. Specify the backup location with --from, or use --rev to \
+             undo from the history"
         ),
     }
 }
@@ -123,7 +126,7 @@ async fn before_deletion(undo: &Undo<'_>, namespace: &Namespace) -> Result<(Plan
         return Ok(history::plan_namespace(undo.client, namespace, revision, lifetimes).await?);
     }
     let name = &namespace.name;
-    let mut searched = "the history, and the cluster has no --backup-to";
+    let mut searched = "the history (the cluster has no --backup-to setting)";
     if let Some(target) = &undo.backup {
         say!("searching the continuous backup for the deletion of namespace {name}");
         let (plan, steps) = backup::plan(undo, target).await?;
@@ -160,7 +163,8 @@ pub(super) fn explain(undo: &Undo<'_>, error: Error) -> Error {
             format!("to undo from the continuous backup: {}", undo.command(&from_backup))
         }
         (_, None) => {
-            "the cluster has no --backup-to, so see \"How far back undo reaches\" in undo.md".to_owned()
+            "the cluster has no --backup-to setting, so there is no continuous backup to use instead. See \"How \
+             far back undo reaches\" in undo.md".to_owned()
         }
         (_, Some(_)) => "check with kvctl doctor that the backup is up to date, and try again".to_owned(),
     };

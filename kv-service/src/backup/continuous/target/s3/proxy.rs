@@ -41,7 +41,9 @@ async fn tunnel(proxy: &Intercept, own: &str, address: &str) -> io::Result<BoxSt
     }
     match String::from_utf8_lossy(&head).split_whitespace().nth(1).and_then(|code| code.parse::<u16>().ok()) {
         Some(200..300) => Ok(stream),
-        Some(code) => Err(io::Error::other(format!("CONNECT was rejected with status {code}"))),
+        Some(code) => {
+            Err(io::Error::other(format!("the CONNECT request was rejected with HTTP status {code}")))
+        }
         None => Err(io::Error::other("invalid HTTP response")),
     }
 }

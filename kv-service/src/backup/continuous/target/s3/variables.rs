@@ -190,7 +190,7 @@ fn check(variable: &str, value: &str) -> io::Result<()> {
     };
     Err(io::Error::new(
         ErrorKind::InvalidInput,
-        format!("the variable {variable} is unusable (expected {expected})"),
+        format!("invalid value in the environment variable {variable} (expected {expected})"),
     ))
 }
 

@@ -39,8 +39,9 @@ fn size(revision: &[Change]) -> usize {
 pub(super) fn check_revision(found: u64, expected: i64) -> Result<()> {
     ensure!(
         found == expected.cast_unsigned(),
-        "the new cluster is at revision {found} (expected {expected}, as in etcd). Another client wrote to it, a \
-         lease expired there, or a revision exceeded its --history-size or --quota: {RESTORE_AGAIN}"
+        "the new cluster is at revision {found}, but should be at revision {expected} to match etcd. Another \
+         client wrote to the new cluster, one of its leases expired, or a revision was too large for its \
+         --history-size or --quota. To recover, {RESTORE_AGAIN}"
     );
     Ok(())
 }
@@ -155,7 +156,7 @@ pub(super) async fn check_values(client: &Client, mut pairs: &[KeyValue]) -> Res
         let compare = group.iter().map(|pair| Comparison::equal(&pair.key, Target::Value(&pair.value)));
         ensure!(
             holds(client, compare.collect()).await?,
-            "the clusters differ starting at key \"{}\" or later",
+            "the clusters differ starting at key \"{}\" or at a later key",
             first.key.escape_ascii()
         );
         pairs = rest;

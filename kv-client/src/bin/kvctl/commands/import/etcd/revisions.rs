@@ -46,7 +46,7 @@ pub(super) async fn follow(
         let newest = follower.source.revision().await?;
         follower.follow(newest, &Notify::new()).await?;
         eprintln!(
-            "reached revision {} of etcd; following the changes\nStop the etcd clients, then press Ctrl-C",
+            "reached etcd revision {}; now copying new changes\nStop the etcd clients, then press Ctrl-C",
             follower.revision
         );
         follower.follow(i64::MAX, &switch).await?;
@@ -183,8 +183,8 @@ impl<'a> Follower<'a> {
             self.revoke_if_unused(id).await?;
             if self.leases.contains(id) {
                 eprintln!(
-                    "warning: lease {id} keeps its TTL of {ours:?}, although etcd granted it again with a TTL of \
-                     {theirs:?}"
+                    "warning: lease {id} keeps its TTL of {ours:?} in the new cluster, although etcd granted the \
+                     lease again with a TTL of {theirs:?}"
                 );
             }
         }
@@ -214,7 +214,7 @@ impl<'a> Follower<'a> {
         );
         ensure!(
             ours.value == keys,
-            "the new cluster has {} keys (expected {keys}, as in etcd): {RESTORE_AGAIN}",
+            "the new cluster has {} keys, but etcd has {keys}: {RESTORE_AGAIN}",
             ours.value
         );
         println!(

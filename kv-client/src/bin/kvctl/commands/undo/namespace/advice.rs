@@ -56,7 +56,7 @@ impl Advice<'_> {
                     Request { point: Point::BeforeDeletion, applies: false, ..self.undo.request.clone() };
                 format!("to search the continuous backup for its deletion: {}", self.undo.command(&search))
             }
-            None => "no revision before a deletion is available: check the name and --etcd-prefix".to_owned(),
+            None => "cannot find a revision from before the namespace was deleted: check the name and --etcd-prefix".to_owned(),
         };
         let name = &self.namespace.name;
         Err(kind.error(format!(
@@ -104,8 +104,9 @@ impl Advice<'_> {
                 ("was recreated with another UID", "Save what you need from it, and delete it")
             }
             State::Unknown => (
-                "exists, and encryption hides whether it is terminating or was recreated",
-                "If kubectl shows neither, add --as-of now. Otherwise, the namespace must be fully deleted first",
+                "exists, but is encrypted. kvctl cannot tell whether it is terminating or was recreated",
+                "If kubectl shows that it is neither terminating nor recreated, add --as-of now. Otherwise, make \
+                 sure that the namespace is fully deleted",
             ),
         };
         match file {
@@ -113,7 +114,7 @@ impl Advice<'_> {
                 say!("the plan is saved in {file}, where compaction cannot affect it")
             }
             Some(_) => {
-                say!("warning: no directory can hold the plan, so it was not saved: add --plan-dir")
+                say!("warning: the plan was not saved, because no usable directory was found: add --plan-dir")
             }
             None if self.has_only_history() => say!(
                 "warning: Kubernetes compacts the history within minutes. Add --yes now to save the plan for later"
